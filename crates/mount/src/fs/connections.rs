@@ -13,7 +13,9 @@
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use afield_abi::fuse::{InterruptRequest, NotifyPoll, Opcode, PollRequest, ReplyHeader, RequestHeader};
+use afield_abi::fuse::{
+    InterruptRequest, NotifyPoll, Opcode, PollRequest, ReplyHeader, RequestHeader, WriteRequest, write_flag,
+};
 use afield_link::sys::Data;
 use afield_link::wire::FILE_SYSTEMS_MAX;
 use afield_plain::Plain;
@@ -181,6 +183,7 @@ impl Connections {
                 Ok(([], _)) => return Err(Errno::NODEV),
                 Ok((request, data)) => {
                     number(request, connection);
+                    clear_false_caller(request);
                     serve(request, data);
                 }
                 Err(Errno::AGAIN) => return Ok(true),
@@ -265,9 +268,48 @@ fn number(request: &mut [u8], connection: usize) {
     }
 }
 
+/// Writeback and releases have no caller: their pid is 0. Linux 7.3 may give that of the thread that triggers them. Served as that
+/// thread's own write, the writeback of an `msync` would wait for home, whose reply waits for the page's invalidation, and that for the writeback.
+fn clear_false_caller(request: &mut [u8]) {
+    let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
+        return;
+    };
+    let has_no_caller = match Opcode::from_wire(header.opcode) {
+        Some(Opcode::Release | Opcode::ReleaseDirectory) => true,
+        Some(Opcode::Write) => WriteRequest::ref_from_prefix(body)
+            .is_ok_and(|(write, _)| write.write_flags & write_flag::CACHE != 0),
+        _ => false,
+    };
+    if has_no_caller {
+        header.pid = 0;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn writeback_and_releases_have_no_caller() {
+        let caller = |opcode: Opcode, write_flags| {
+            let header = RequestHeader {
+                opcode: opcode as u32,
+                pid: 7,
+                ..RequestHeader::default()
+            };
+            let write = WriteRequest {
+                write_flags,
+                ..WriteRequest::default()
+            };
+            let mut bytes = [header.as_bytes(), write.as_bytes()].concat();
+            clear_false_caller(&mut bytes);
+            RequestHeader::read_from_prefix(&bytes).unwrap().0.pid
+        };
+        assert_eq!(caller(Opcode::Write, write_flag::CACHE), 0);
+        assert_eq!(caller(Opcode::Release, 0), 0);
+        assert_eq!(caller(Opcode::Write, 0), 7);
+        assert_eq!(caller(Opcode::Flush, write_flag::CACHE), 7);
+    }
 
     #[test]
     fn numbers_of_connections_do_not_meet() {
