@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::process::STEP;
+use crate::process::Pace;
 use crate::sys::{Surroundings, prepare};
 use crate::tools;
 
@@ -148,6 +148,7 @@ fn configure(namespaces: &[(i32, Arc<OwnedFd>)], batch: &str) {
 pub(crate) fn is_listening(pid: i32, port: u16, bound: Duration) -> bool {
     let deadline = Instant::now() + bound;
     let wanted = format!(":{port:04X}");
+    let mut pace = Pace::new();
     while Instant::now() < deadline {
         let sockets = ["tcp", "tcp6"].map(|name| fs::read_to_string(format!("/proc/{pid}/net/{name}")));
         let found = sockets
@@ -162,7 +163,7 @@ pub(crate) fn is_listening(pid: i32, port: u16, bound: Duration) -> bool {
         if found {
             return true;
         }
-        std::thread::sleep(STEP);
+        pace.pause();
     }
     false
 }

@@ -1,7 +1,9 @@
 //! Finding what a test has started, wherever it hides: by `/proc`, an environment marker, and session numbers.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::fs;
+use std::os::unix::fs::DirEntryExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -260,6 +262,28 @@ impl Process {
     }
 }
 
+/// Whose a process is. That never changes.
+enum Owner {
+    /// It is older than the suite.
+    Machine,
+    /// It has this marker in its environment.
+    Test(Vec<u8>),
+}
+
+impl Owner {
+    fn of(pid: i32, stat: &Stat) -> Option<Self> {
+        if stat.started < *SUITE_STARTED {
+            return Some(Self::Machine);
+        }
+        let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+        let name = format!("{MARKER}=");
+        // A variable without its terminator was cut off by `execve` or the end of the process.
+        let mut variables = environment.split_inclusive(|byte| *byte == 0);
+        let marker = variables.find(|variable| variable.starts_with(name.as_bytes()))?;
+        Some(Self::Test(marker.strip_suffix(b"\0")?.to_vec()))
+    }
+}
+
 /// Sees all processes that belong to one test.
 #[derive(Clone, Debug)]
 pub struct Watch {
@@ -291,26 +315,35 @@ impl Watch {
     /// All living processes of this test.
     pub fn all(&self) -> Vec<Process> {
         let sessions = self.sessions.lock().unwrap().clone();
-        let pids = fs::read_dir("/proc").expect("/proc is mounted").flatten();
-        pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .filter(|pid| self.has_marked(*pid, &sessions))
-            .filter_map(Process::read)
+        let entries = fs::read_dir("/proc").expect("/proc is mounted").flatten();
+        entries
+            .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.ino())))
+            .filter(|(pid, inode)| self.owns(*pid, *inode, &sessions))
+            .filter_map(|(pid, _)| Process::read(pid))
             .collect()
     }
 
-    /// Whether a process is this test's. Tests ask this all the time, of every process of the machine: what costs least comes first.
-    fn has_marked(&self, pid: i32, sessions: &[i32]) -> bool {
+    /// Whether a process is this test's. Tests ask this all the time, of every process of the machine, so owners are cached.
+    fn owns(&self, pid: i32, inode: u64, sessions: &[i32]) -> bool {
+        /// The key has the inode of `/proc/PID`, which is new when a pid is reused.
+        static OWNERS: LazyLock<Mutex<HashMap<(i32, u64), Owner>>> = LazyLock::new(Mutex::default);
+        let is_own = |owner: &Owner| matches!(owner, Owner::Test(marker) if *marker == self.marker);
+        if let Some(owner) = OWNERS.lock().unwrap().get(&(pid, inode)) {
+            return is_own(owner);
+        }
         let Some(stat) = Stat::read(pid) else {
             return false;
         };
-        if stat.started < *SUITE_STARTED {
-            return false;
+        // Without a marker it may be about to execute a program with one.
+        let Some(owner) = Owner::of(pid, &stat) else {
+            return sessions.contains(&stat.session);
+        };
+        let is_own = is_own(&owner);
+        // `readdir` gives 1 where it cannot make the inode.
+        if inode != 1 {
+            OWNERS.lock().unwrap().insert((pid, inode), owner);
         }
-        let environment = || fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        sessions.contains(&stat.session)
-            || environment()
-                .split(|byte| *byte == 0)
-                .any(|variable| variable == self.marker)
+        is_own
     }
 
     /// Waits until no process of this test satisfies `condition`. Returns those that still do when `bound` is over.

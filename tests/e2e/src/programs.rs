@@ -1,51 +1,62 @@
 //! Small programs of `programs/`, compiled when they are first needed.
 
-use std::collections::HashSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{LazyLock, Mutex};
+use std::time::SystemTime;
 
 use crate::product;
 
-/// Compiles `programs/NAME.c` and puts it into `folder`.
-pub(crate) fn install(name: &'static str, is_static: bool, folder: &Path) {
-    static DONE: LazyLock<Mutex<HashSet<(&str, bool)>>> = LazyLock::new(Mutex::default);
-    let cache = cache();
-    let file = cache.join(if is_static {
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs");
+
+/// Puts the program of `programs/NAME.c` into `folder`. Compiles it unless an earlier test or run has.
+pub(crate) fn install(name: &str, is_static: bool, folder: &Path) {
+    let file = cache().join(if is_static {
         format!("{name}.static")
     } else {
         name.to_owned()
     });
-    let mut done = DONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    if !done.contains(&(name, is_static)) {
-        compile(name, is_static, &file);
-        done.insert((name, is_static));
+    let source = Path::new(SOURCES).join(format!("{name}.c"));
+    let lock = fs::File::open(&source).expect("the program has a source");
+    lock.lock().expect("sources can be locked");
+    if modified(&file) <= last_change(&source) {
+        compile(&source, is_static, &file);
     }
-    drop(done);
+    // Not by closing it: a child of another thread may have the descriptor for a moment.
+    lock.unlock().expect("it is locked");
     product::install(&file, folder, name);
 }
 
-/// What cases have compiled, beside the test itself. Another family of tests has a cache of its own.
-/// Setups know it as `$SHARED`.
+fn modified(file: &Path) -> Option<SystemTime> {
+    file.metadata().and_then(|metadata| metadata.modified()).ok()
+}
+
+/// When this source or any header has last changed.
+fn last_change(source: &Path) -> Option<SystemTime> {
+    let files = fs::read_dir(SOURCES).expect("they are in the checkout").flatten();
+    files
+        .map(|entry| entry.path())
+        .filter(|file| file == source || file.extension().is_some_and(|kind| kind == "h"))
+        .filter_map(|file| modified(&file))
+        .max()
+}
+
+/// What cases have compiled, beside the test itself. Jobs know it as `$SHARED`.
 pub(crate) fn cache() -> PathBuf {
     let test = std::env::current_exe().expect("a test knows its own path");
     let family = test.file_name().expect("a name").to_owned();
     let cache = test.with_file_name("afield-e2e-programs").join(family);
-    std::fs::create_dir_all(&cache).expect("the target directory is writable");
+    fs::create_dir_all(&cache).expect("the target directory is writable");
     cache
 }
 
 /// Others of the same tests may run what `file` was before: it is replaced, never written.
-fn compile(name: &str, is_static: bool, file: &Path) {
+fn compile(source: &Path, is_static: bool, file: &Path) {
     let fresh = file.with_extension(format!("{}.new", std::process::id()));
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs");
     let mut command = Command::new("cc");
     // Threads that are cancelled unwind their stacks, as those of C++ and Rust do.
     command.args(["-std=gnu17", "-O1", "-fexceptions", "-pthread", "-o"]);
-    command
-        .arg(&fresh)
-        .arg(sources.join(format!("{name}.c")))
-        .arg("-lm");
+    command.arg(&fresh).arg(source).arg("-lm");
     if is_static {
         command.arg("-static");
     }
@@ -53,7 +64,8 @@ fn compile(name: &str, is_static: bool, file: &Path) {
     let messages = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "programs/{name}.c does not compile:\n{messages}"
+        "{} does not compile:\n{messages}",
+        source.display()
     );
-    std::fs::rename(&fresh, file).expect("the cache is writable");
+    fs::rename(&fresh, file).expect("the cache is writable");
 }
