@@ -187,4 +187,10 @@ static inline bool until_state(pid_t pid, char wanted) {
 // Output is written line by line, so that nothing is left in a buffer at fork.
 __attribute__((constructor)) static void line_by_line(void) { setvbuf(stdout, NULL, _IOLBF, 1 << 16); }
 
+// So many rounds, or more in the long run.
+static inline int scaled(int rounds) {
+    const char *scale = getenv("SCALE");
+    return rounds * (scale ? atoi(scale) : 1);
+}
+
 #endif

@@ -35,7 +35,7 @@ for function in mmap nosuch strdup; do
     if as_echo "char $function(); int main(void) { return $function(); }" | try -w; then result yes; define $function; else result no; fi
 done
 i=0
-while test $i -lt ${CHECKS-60}; do
+while test $i -lt $((12 * SCALE)); do
     i=`expr $i + 1`
     (umask 077; mkdir conf$$.dir) && as_echo "$i" > conf$$.dir/file
     ln -s conf$$.dir/file conf$$.link && cat conf$$.link | sed 's/$/ is there/' >> config.list

@@ -4,7 +4,7 @@
 #   database.py JOURNAL NAME     is one of the three
 import os, sqlite3, subprocess, sys
 
-STEPS = 100
+STEPS = 20 * int(os.environ['SCALE'])
 journal, name = sys.argv[1], sys.argv[2:]
 
 

@@ -16,7 +16,7 @@ static bool ends_whole(int signal_number, int delay) {
         setpgid(0, 0);
         close(life[0]);
         gate_open(&gate);
-        for (int i = 0; i < 200; i++) {
+        for (int i = 0; i < scaled(50); i++) {
             if (fork() == 0)
                 for (;;) pause();
         }
@@ -57,7 +57,7 @@ int main(void) {
     pid_t sender = CHILD({
         signal(SIGUSR1, SIG_IGN);
         gate_wait(&gate);
-        for (int i = 0; i < 200; i++) {
+        for (int i = 0; i < scaled(50); i++) {
             kill(parent, SIGUSR1);
             usleep(500);
         }

@@ -8,8 +8,8 @@
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
-// So many that a connection which is used a lot is one long before the end.
-enum { ROUNDS = 3000 };
+// In the long run so many that the embedded node relays the connection long before the end.
+#define ROUNDS scaled(300)
 
 static volatile sig_atomic_t heard;
 

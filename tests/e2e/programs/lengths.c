@@ -3,7 +3,7 @@
 #include "check.h"
 #include <sys/socket.h>
 
-enum { STEPS = 400, PAGES = 4, PAGE = 4096 };
+enum { PAGES = 4, PAGE = 4096 };
 
 struct told {
     int length;
@@ -70,7 +70,7 @@ int main(int count, char **words) {
         _exit(127);
     }
     close(pair[1]);
-    for (int step = 0; step < STEPS; step++) {
+    for (int step = 0; step < scaled(50); step++) {
         static char data[PAGES * PAGE];
         // Longer and shorter in turn, by less than a page and by more.
         struct told told = {1 + step * 2741 % (PAGES * PAGE), 'a' + step % 26};

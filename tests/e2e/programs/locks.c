@@ -51,7 +51,7 @@ static void whole(const char *path, int flags) {
     close(two);
     // What closing releases is free at once, every time.
     int held = 0;
-    for (int round = 0; round < 500; round++) {
+    for (int round = 0; round < scaled(100); round++) {
         one = MUST(open(path, flags));
         two = MUST(open(path, flags));
         MUST(flock(one, LOCK_EX));
@@ -149,7 +149,7 @@ static void handed_on(void) {
     });
     close(to[0]);
     int fd = MUST(open("f", O_RDWR)), refused = 0;
-    for (int round = 0; round < 200; round++) {
+    for (int round = 0; round < scaled(40); round++) {
         struct flock lock = range(F_WRLCK, 0, 1);
         refused += fcntl(fd, F_SETLK, &lock) == -1;
         lock = range(F_UNLCK, 0, 1);

@@ -151,8 +151,10 @@ static void take_credentials(int fd) {
     write(fd, "x", 1);
 }
 
+#define STREAM_BYTES ((size_t)scaled(500000))
+
 static void give_stream(int fd) {
-    write_stream(fd, 5000000, 50000);
+    write_stream(fd, STREAM_BYTES, 50000);
     char byte;
     read(fd, &byte, 1);
 }
@@ -160,8 +162,8 @@ static void give_stream(int fd) {
 static void take_stream(int fd) {
     unsigned char buffer[4000];
     uint64_t at = 0;
-    while (at < 5000000) {
-        ssize_t count = read(fd, buffer, 5000000 - at < sizeof buffer ? 5000000 - at : sizeof buffer);
+    while (at < STREAM_BYTES) {
+        ssize_t count = read(fd, buffer, STREAM_BYTES - at < sizeof buffer ? STREAM_BYTES - at : sizeof buffer);
         if (count <= 0)
             break;
         for (ssize_t i = 0; i < count; i++)
@@ -175,10 +177,10 @@ static void take_stream(int fd) {
     write(fd, "x", 1);
 }
 
-// A thousand times there and back.
+// Many times there and back.
 static void give_rounds(int fd) {
     int good = 0;
-    for (int i = 0; i < 1000; i++) {
+    for (int i = 0; i < scaled(100); i++) {
         int number = i;
         write(fd, &number, sizeof number);
         good += recv(fd, &number, sizeof number, MSG_WAITALL) == sizeof number && number == i + 1;
@@ -187,7 +189,7 @@ static void give_rounds(int fd) {
 }
 
 static void take_rounds(int fd) {
-    for (int i = 0; i < 1000; i++) {
+    for (int i = 0; i < scaled(100); i++) {
         int number = 0;
         recv(fd, &number, sizeof number, MSG_WAITALL);
         number++;

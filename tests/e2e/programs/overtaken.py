@@ -4,7 +4,7 @@
 #   overtaken.py KIND       is that one; its standard input is a socket
 import mmap, os, socket, subprocess, sys
 
-STEPS = 60
+STEPS = 10 * int(os.environ['SCALE'])
 
 
 def touch(*paths):

@@ -4,11 +4,12 @@
 #   relaying.py serve PLACE | relaying.py call PLACE     PLACE is a FIFO
 import mmap, os, select, signal, socket, struct, sys
 
-MANY = 400
+MANY = 40 * int(os.environ['SCALE'])
+ROUNDS = 30 * int(os.environ['SCALE'])
 
 
 def many(s, way):
-    """Enough for it to be relayed; `way` reads and writes."""
+    """In the long run enough for the embedded node to relay it; `way` reads and writes."""
     for i in range(MANY):
         data = way(s)
         if len(data) != 100:
@@ -35,7 +36,7 @@ def said(work):
 
 def files(s):
     # Whoever hears of a change sees it, here and at home.
-    for i in range(300):
+    for i in range(ROUNDS):
         said = s.recv(100, socket.MSG_WAITALL).decode().strip()
         with open("told") as f: text = f.read()
         if text != said: print("old", said, text)
@@ -44,7 +45,7 @@ def files(s):
 
 
 def files_there(s):
-    for i in range(300):
+    for i in range(ROUNDS):
         with open("told", "w") as f: f.write(str(i))
         s.sendall(str(i).ljust(100).encode())
         said = s.recv(10, socket.MSG_WAITALL).decode().strip()
@@ -114,14 +115,14 @@ def stores(s):
     # Whoever hears that something is stored sees it.
     with open("stored", "wb") as f: f.write(bytes(4096))
     with open("stored", "r+b") as f, mmap.mmap(f.fileno(), 4096) as memory:
-        for i in range(300):
+        for i in range(ROUNDS):
             s.recv(100, socket.MSG_WAITALL)
             memory[:4] = struct.pack("I", i)
             s.sendall(b"stored")
 
 
 def stores_there(s):
-    for i in range(300):
+    for i in range(ROUNDS):
         s.sendall(b"!" * 100), s.recv(6, socket.MSG_WAITALL)
         with open("stored", "rb") as f: text = f.read(4)
         if text != struct.pack("I", i): print("not stored", text)

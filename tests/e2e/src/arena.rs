@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::case::Stdin;
 use crate::network::{HOME_ADDRESSES, NODE_ADDRESS, Network, is_listening};
-use crate::process::{MARKER, Process, Watch, list};
+use crate::process::{MARKER, Pace, Process, Watch, list};
 use crate::run::{Outcome, Running};
 use crate::sys::Surroundings;
 use crate::terminal::Terminal;
@@ -356,7 +356,10 @@ impl Arena {
         command
             .env("PATH", tools::PATH)
             .env("HOME", self.base.join("home"))
-            .env("LANG", "C.UTF-8");
+            // The one category that differs from the C locale. With `LANG` each process would open a dozen files for the others.
+            .env("LC_CTYPE", "C.UTF-8")
+            .env("SCALE", crate::rounds("1", "10"))
+            .env("SHARED", programs::cache());
         command
             .env("TZ", "UTC")
             .env("TMPDIR", self.base.join("tmp"))
@@ -417,9 +420,6 @@ impl Arena {
             let mut first = Job::new(job.timeout.max(Duration::from_secs(60)));
             first.arguments = vec!["bash".into(), "-euc".into(), setup.into()];
             first.environment.clone_from(&job.environment);
-            first
-                .environment
-                .push(("SHARED".into(), programs::cache().into()));
             self.run(&first).expect_exit(0);
         }
         let mut outcome = self.run(job);
@@ -430,14 +430,10 @@ impl Arena {
 
     fn remove_scratch(&self) {
         for folder in ["work", "home", "tmp"] {
-            // By `rm`, which knows its way out of any depth.
             let path = self.base.join(folder);
-            let status = Command::new("rm")
-                .arg("-rf")
-                .arg(&path)
-                .status()
-                .expect("rm runs");
-            assert!(status.success(), "cannot remove {}", path.display());
+            if let Err(error) = fs::remove_dir_all(&path) {
+                panic!("cannot remove {}: {error}", path.display());
+            }
         }
     }
 
@@ -665,11 +661,13 @@ impl Arena {
     /// does not let itself be stopped.
     pub fn wait_for_orphans(&self) {
         let until = Instant::now() + DAEMON_BOUND;
+        let mut pace = Pace::new();
         while Instant::now() < until {
             let listed = self.run(&self.afield(&["ps", "--json"]));
             if listed.stdout.trim_ascii() == b"[]" {
                 return;
             }
+            pace.pause();
         }
     }
 
@@ -739,7 +737,7 @@ impl Drop for Arena {
     fn drop(&mut self) {
         self.watch.kill_all();
         if !self.base.as_os_str().is_empty() {
-            let _ = Command::new("rm").arg("-rf").arg(&self.base).status();
+            let _ = fs::remove_dir_all(&self.base);
         }
     }
 }

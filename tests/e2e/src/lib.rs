@@ -9,7 +9,8 @@
 //! cargo test --release -p afield-e2e -- --include-ignored           # the long run: all modes, and many more rounds
 //! ```
 //!
-//! Without `--include-ignored` cases run on a node across a network, and loops have a few rounds ([`rounds`]).
+//! Without `--include-ignored` cases run on a node across a network, and loops have a few rounds ([`rounds`]). Scripts and
+//! programs multiply their rounds by `$SCALE`, which is 10 in the long run and otherwise 1.
 //!
 //! | environment | meaning |
 //! |---|---|

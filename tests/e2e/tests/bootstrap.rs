@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Mode, Outcome, Running, need};
+use afield_e2e::{Arena, Ended, Mode, Outcome, Running, need, rounds};
 
 /// An arena with an OpenSSH server in it.
 struct Site {
@@ -280,7 +280,7 @@ fn commands_that_give_a_shell() {
 
 fn together(site: &Site) {
     let mut jobs = Vec::new();
-    for number in 0..4 {
+    for number in 0..rounds(2, 4) {
         let mut job = site.job(&["sh", "-c", "echo here; exit 5"]);
         // Agents of their own, so that they log in at the same time.
         let runtime = site.arena.work().join(format!("run{number}"));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need};
+use afield_e2e::{Arena, Job, Mode, Place, need, rounds};
 
 /// What uses the mailbox.
 const PROGRAM: &str = include_str!("../programs/circuits.py");
@@ -139,7 +139,9 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     let Some(mut arena) = begin_far(test, 1) else {
         return;
     };
-    for waiting in ["asyncio", "edges", "settimeout", "SO_RCVTIMEO"] {
+    // The next test has the time limits, too.
+    let all = ["asyncio", "edges", "settimeout", "SO_RCVTIMEO"];
+    for waiting in &all[..rounds(2, 4)] {
         let script = format!("export WAITING={waiting}; {EXCHANGES}");
         let count = ("COUNT", "40");
         let at_home = prints(&arena, &[count, ("ON1", ""), ("ON2", "")], &script);
@@ -200,7 +202,7 @@ fn programs_in_go_exchange_messages_without_home() {
     let script = r#"
         use="./circuits $($AFIELD mail open go)"
         $ON1 $use serve 200 & $ON2 $use call 200; wait"#;
-    let build = "GOCACHE=$PWD/cache CGO_ENABLED=0 go build circuits.go";
+    let build = "GOCACHE=${SHARED%/*}/go CGO_ENABLED=0 go build circuits.go";
     let at_home = prints(&arena, &[("ON1", ""), ("ON2", "")], &format!("{build}; {script}"));
     assert_eq!(at_home, "all 200\n");
     let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];

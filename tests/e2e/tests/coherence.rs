@@ -166,7 +166,7 @@ import os, subprocess
 from step import step
 open('F', 'w').write('0')
 g = subprocess.Popen(os.environ['AF'].split() + ['python3', '-B', 'g.py'], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
-for n in range(1, 450, 3):
+for n in range(1, 120 * int(os.environ['SCALE']), 3):
     g.stdin.write(f'{n}\n')
     if not g.stdout.readline(): break
     step(n + 2, 'home')
@@ -206,7 +206,7 @@ for step in ['pass', 'pass', 'put(0, 9)', 'put(11 * M, M)', 'put(3 * M, 5 * M)',
     for (digest, _), fd in zip(seen, (F, os.open('F', os.O_RDONLY))): print(step, digest == sha256(contents(fd)).hexdigest())
 os.rename('F', 'old'); open('F', 'wb').write(bytes([1]) * (8 * M)); F = os.open('F', os.O_RDWR)
 g.stdin.write('kept = os.open("F", os.O_RDONLY)\n'); g.stdout.readline()
-for value in range(2, 60):
+for value in range(2, 2 + 10 * int(os.environ['SCALE'])):
     for at in range(8): os.pwrite(F, bytes([value]) * M, at * M)
     # Not waited for: the file goes on changing while the guest reads it.
     g.stdin.write(f'value = {value}\n')
@@ -270,7 +270,7 @@ user_cases! {
     answers: home_changes("say 'asked() { for i in f d/g; do for w in r x e; do test -$w $i && echo $w; test -$w $i && echo $w; done; getfattr --only-values -n user.a $i 2>&1; getfattr --only-values -n user.a $i 2>&1; done; [ -x f ] && ./f; }'; say asked; chmod +x f; say asked; setfattr -n user.a -v home f; say asked; setfattr -x user.a f; say asked; chmod 000 f d/g; say asked; chmod 755 d/g; say asked; say 'chmod 644 f; asked; setfattr -n user.a -v guest f; asked; chmod +x f; asked; setfattr -x user.a f; asked; chmod 600 d/g; asked; mv d/g f; asked'; mv f d/g; echo new > f; say asked; say 'exec 5< f; asked'; rm f; say 'getfattr --only-values -n user.a /dev/fd/5 2>&1; test -x /dev/fd/5 || echo no; asked'; echo again > f; chmod +x f; say asked; setfattr -n user.a -v last d/g; say asked").tools(&["setfattr"]);
     replaced_while_open: home_changes("say 'exec 5<f 6<d/g; cat <&5'; echo other > n; mv n f; say 'cat /dev/fd/5; cat f; stat -L -c %h /dev/fd/5'; rm d/g; say 'cat <&6; cat d/g; stat -L -c %h /dev/fd/6; exec 5<&- 6<&-'");
     deleted_and_linked: home_changes("say 'exec 5<f; read -r x <&5; echo $x'; ln f g; rm f; say 'cat g; stat -c %h g; exec 5<&-'; rm g; say 'cat g'");
-    locked_files: Case::home("cat > lock.py <<'END'\nimport os,sys,time\nlast=-1\nfor _ in range(60):\n  while True:\n    try: fd=os.open('F.lock',os.O_CREAT|os.O_EXCL|os.O_WRONLY); break\n    except FileExistsError: time.sleep(0.0005)\n  v=int(open('F').read()); assert v>=last,(v,last); last=v+1\n  assert 'F.lock' in os.listdir('.')\n  n='F.new'+sys.argv[1]; open(n,'w').write(str(v+1)); assert os.path.exists(n); os.rename(n,'F'); assert not os.path.exists(n)\n  os.close(fd); os.unlink('F.lock')\nEND\necho 0 > F; python3 lock.py 1 & $AF sh -c 'python3 lock.py 2 & python3 lock.py 3 & wait' & python3 lock.py 4; wait; cat F").seconds(120);
+    locked_files: Case::home("cat > lock.py <<'END'\nimport os,sys,time\nlast=-1\nfor _ in range(15*int(os.environ['SCALE'])):\n  while True:\n    try: fd=os.open('F.lock',os.O_CREAT|os.O_EXCL|os.O_WRONLY); break\n    except FileExistsError: time.sleep(0.0005)\n  v=int(open('F').read()); assert v>=last,(v,last); last=v+1\n  assert 'F.lock' in os.listdir('.')\n  n='F.new'+sys.argv[1]; open(n,'w').write(str(v+1)); assert os.path.exists(n); os.rename(n,'F'); assert not os.path.exists(n)\n  os.close(fd); os.unlink('F.lock')\nEND\necho 0 > F; python3 lock.py 1 & $AF sh -c 'python3 lock.py 2 & python3 lock.py 3 & wait' & python3 lock.py 4; wait; cat F").seconds(120);
     // (A shell forgets a signal that comes while it does what it is to do at that signal.)
     told_by_a_signal: Case::home("echo 1 > f; rm -f n; ($AF bash -c 'trap told=1 USR1; cat f f; ls d d; echo $$ > pid; while [ ! -e stop ]; do if [ \"$told\" ]; then told=; cat f; ls d; cat d/g; fi; sleep 0.05; done' > out) & until [ -s pid ]; do sleep 0.02; done; for i in 2 3 4; do echo $i > n; mv n f; echo more >> d/g; touch d/n$i; kill -USR1 $(cat pid); until [ $(grep -c more out) = $(((i-1)*i/2)) ]; do sleep 0.02; done; done; touch stop; wait; cat out; rm -r d pid").setup(GUEST);
     told_by_the_end_of_a_child: Case::guest("cat f; ls d; cat f; for i in 1 2 3; do sh -c 'echo child >> f; mv d/g d/h; mv d/h d/g; : > d/n'; cat f; ls d; rm d/n; ls d; done").setup(GUEST);

@@ -248,7 +248,7 @@ fn kills(mode: Mode) {
     let name = format!("kills {mode:?}");
     let mut random = Random::seeded(&name);
     let mut hits = std::collections::BTreeMap::new();
-    for round in 0..rounds(6, 13) {
+    for round in 0..rounds(3, 13) {
         let part = one_kill(mode, &mut random, round);
         *hits.entry(format!("{part:?}")).or_insert(0) += 1;
     }

@@ -20,7 +20,7 @@ macro_rules! over_a_bad_link {
             }
         }
     )* };
-    ($($name:ident)*) => { $(
+    ($($(#[$attribute:meta])* $name:ident)*) => { $(
         mod $name {
             #[test]
             #[ignore = "long run"]
@@ -28,6 +28,7 @@ macro_rules! over_a_bad_link {
                 super::with_tools(stringify!($name), false, super::$name);
             }
             #[test]
+            $(#[$attribute])*
             fn tcp_user() {
                 super::with_tools(stringify!($name), true, super::$name);
             }
@@ -35,7 +36,8 @@ macro_rules! over_a_bad_link {
     )* };
 }
 
-over_a_bad_link! { build build_stalled sqlite session transfer tampered frozen grace_over refused_after }
+over_a_bad_link! { build_stalled sqlite session transfer tampered frozen grace_over refused_after }
+over_a_bad_link! { #[ignore = "long run"] build }
 over_a_bad_link! { link alone: half_open }
 
 fn with_tools(test: &str, user: bool, run: fn(Mode)) {

@@ -1,6 +1,6 @@
 //! Running processes that are moved between two nodes, and do what they do natively.
 
-use afield_e2e::{Case, cases};
+use afield_e2e::{Case, Random, cases};
 
 /// `go PID COUNT [--job]` moves a process, or all of its job, to the other node and back, so many times, and then says that it is enough. Natively nothing is moved. With 0 it stays on the other node.
 const GO: &str = r#"
@@ -38,7 +38,8 @@ cases! {
     children: moved(CHILDREN, 0);
     /// Memory that three threads write, map, move, protect, empty and unmap all the time, also while it goes ahead.
     memory: Case::home(&format!(
-        "{GO}$AF $BIN/rewriting $(od -An -N4 -tu4 /dev/urandom) > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out"
+        "{GO}$AF $BIN/rewriting {} > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
+        Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
     /// It makes processes all the time, and has pipes in common with them: moving it waits for the right moment.

@@ -73,7 +73,7 @@ other = socket.create_connection(c.getpeername()); print(int(other.recv(100)) ==
 const FULL_BOTH_WAYS: &str = r#"
 import threading
 for _ in range(500): c.send(b"x"); c.recv(1)
-ALL = 100 << 20; data = bytes(1 << 20); sent = got = 0
+ALL = int(os.environ["SCALE"]) * 20 << 20; data = bytes(1 << 20); sent = got = 0
 def write():
     while got < ALL:
         with open("note", "w") as f: f.write("how much has come")
@@ -117,7 +117,7 @@ cases! {
     /// The peer is slow: what does not fit waits, and nothing is lost.
     slow_peer: against_peer("import hashlib; h = hashlib.md5()\nwhile b := c.recv(20000): h.update(b); time.sleep(0.002)\nc.send(h.hexdigest().encode())", "import hashlib; data = os.urandom(1) * 0 + b\"0123456789abcdef\" * 300000; c.sendall(data); c.shutdown(1); print(c.recv(100).decode() == hashlib.md5(data).hexdigest())");
     /// One after the other, more than a process can have: nothing is used up.
-    connections_in_turn: python("import socket, threading\nl = socket.create_server((\"127.0.0.1\", 0), backlog=100)\ndef serve():\n    for _ in range(1100):\n        c, _ = l.accept(); c.sendall(c.recv(10)); c.close()\nt = threading.Thread(target=serve); t.start(); good = 0\nfor i in range(1100):\n    with socket.create_connection(l.getsockname()) as c: c.send(b\"%d\" % i); good += c.recv(10) == b\"%d\" % i\nt.join(); print(good)");
+    connections_in_turn: python("import os, resource, socket, threading\nN = 110 * int(os.environ[\"SCALE\"]); resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))\nl = socket.create_server((\"127.0.0.1\", 0), backlog=100)\ndef serve():\n    for _ in range(N):\n        c, _ = l.accept(); c.sendall(c.recv(10)); c.close()\nt = threading.Thread(target=serve); t.start(); good = 0\nfor i in range(N):\n    with socket.create_connection(l.getsockname()) as c: c.send(b\"%d\" % i); good += c.recv(10) == b\"%d\" % i\nt.join(); print(good)");
     peer_killed: against_peer("os.kill(os.getpid(), 9)", "print(c.recv(10)); c.send(b\"x\"); time.sleep(0.05)\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
     guest_killed: against_peer("print(c.recv(100), c.recv(100)); s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)", "c.send(b\"last words\"); time.sleep(0.1); os.kill(os.getpid(), signal.SIGKILL)");
 }

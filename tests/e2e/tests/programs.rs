@@ -1,6 +1,6 @@
 //! One small program of `programs/` per family of system calls.
 
-use afield_e2e::{Case, cases, every_place, mask, user_cases};
+use afield_e2e::{Case, cases, every_place, long_cases, mask, user_cases};
 
 every_place! {
     files: Case::program("files");
@@ -68,11 +68,7 @@ cases! {
     /// What a guest does not ask for is not opened, if somebody has just been at work with it.
     watches_of_guesses: Case::home_bash("mkfifo go; $AF sh -c 'echo > up; read x < go; test -d d; test -e d/none' & j=$!; until [ -e up ]; do sleep 0.01; done; mkdir d; inotifywait -q -m --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; echo x > d/a; echo > go; wait $j; mkdir d/z; rmdir d/z; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; grep -v ISDIR out; rm out").tools(&["inotifywait"]);
     /// Files that home has opened for the program.
-    ticking: Case::home_bash("seq 10000 > in; $AF $BIN/ticking < in > out; cmp in out").with_program("ticking");
-    /// Each as a child of a shell, so that none is the job's first process.
-    below_a_shell: Case::guest("for p in files names locks children signals stops; do mkdir $p; (cd $p && $BIN/$p > ../$p.out 2>&1; echo $p $?); done; cat *.out | md5sum")
-        .with_program("files").with_program("names").with_program("locks")
-        .with_program("children").with_program("signals").with_program("stops").seconds(120);
+    ticking: Case::home_bash("seq $((1500 * SCALE)) > in; $AF $BIN/ticking < in > out; cmp in out").with_program("ticking");
     /// With `ulimit -c` a death by signal says that memory was dumped, and where it was.
     core_flag: Case::home_bash("ulimit -c unlimited; $AF bash -c 'kill -ABRT $$'; echo $?; ls; readelf -h core* | grep -E 'Class|Type|Machine|program headers:'; readelf -nW core* | grep -oE 'NT_[A-Z_0-9]+|/[^ ]+$' | sort | uniq -c; rm -f core*; ulimit -c 0; $AF bash -c 'kill -ABRT $$'; echo $?; ls").tools(&["readelf"]).mask(mask::numbers);
     /// Deputies leave nothing of their own.
@@ -91,4 +87,11 @@ cases! {
     /// Each comes home for that while another thread is making processes, when it cannot go at once.
     real_time_between_forks: Case::guest("for i in 1 2 3; do python3 script.py; done").setup("cat > script.py <<'END'\nimport os, subprocess, threading\nbegun = threading.Event()\ndef make():\n    for _ in range(40): subprocess.run(['true']); begun.set()\nmaker = threading.Thread(target=make); maker.start(); begun.wait()\nos.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(5)); print(os.sched_getscheduler(0)); maker.join()\nEND").tools(&["python3"]);
     core_flag_of_child: Case::guest("ulimit -c unlimited; perl -e '$p = fork; if (!$p) { kill 6, $$ } waitpid $p, 0; print $? >> 7 & 1, $? & 127, \"\\n\"'; rm -f core*").tools(&["perl"]);
+}
+
+long_cases! {
+    /// Each as a child of a shell, so that none is the job's first process.
+    below_a_shell: Case::guest("for p in files names locks children signals stops; do mkdir $p; (cd $p && $BIN/$p > ../$p.out 2>&1; echo $p $?); done; cat *.out | md5sum")
+        .with_program("files").with_program("names").with_program("locks")
+        .with_program("children").with_program("signals").with_program("stops").seconds(120);
 }

@@ -235,9 +235,11 @@ read line; echo "read $line"; exit 7"#;
     );
     let until = |arena: &Arena, is_so: &dyn Fn() -> bool| {
         let deadline = Instant::now() + BOUND;
+        let mut pace = Pace::new();
         while !is_so() {
-            let log = arena.run(&arena.afield(&["log"]));
-            assert!(Instant::now() < deadline, "{}", log.output());
+            let log = || arena.run(&arena.afield(&["log"])).output();
+            assert!(Instant::now() < deadline, "{}", log());
+            pace.pause();
         }
     };
     until(&arena, &|| {

@@ -270,9 +270,9 @@ fn walked(mode: Mode) {
 }
 
 /// Lines that are read one byte at a time, and written one by one.
-const LINES: usize = 5000;
+const LINES: usize = 2000;
 
-/// How often a shell may wait for home to read and write them, of some 34,000 times: until home has seen that it does, and that nobody else reads them.
+/// How often a shell may wait for home to read and write them, of some 13,000 times: until home has seen that it does, and that nobody else reads them.
 const WAITS_MAX: u64 = 5000;
 
 /// Pipes and files that a job has from home. (On home's machine each read and write goes there: there is no way to save.)

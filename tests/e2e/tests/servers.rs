@@ -15,7 +15,7 @@ fn afield(script: &str) -> Case {
 
 /// A web server's files and configuration; a certificate of an authority of its own.
 const WEB: &str = r#"
-mkdir www logs; seq 1 400000 > www/large; echo hello > www/small; head -c 100000 /dev/zero > www/zeros
+mkdir www logs; seq $((150000 * SCALE)) > www/large; echo hello > www/small; head -c 100000 /dev/zero > www/zeros
 web() { cat > nginx.conf <<CONF
 daemon off; pid nginx.pid; error_log logs/error.log; worker_processes 2; events { worker_connections 400; }
 http { keepalive_requests 1000000; access_log logs/access.log; sendfile $1; client_body_temp_path t1; proxy_temp_path t2; fastcgi_temp_path t3; uwsgi_temp_path t4; scgi_temp_path t5; client_max_body_size 50m;
@@ -26,8 +26,8 @@ CONF
 "#;
 
 const AUTHORITY: &str = r#"
-{ openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -subj /CN=authority -days 30
-openssl req -newkey rsa:2048 -nodes -keyout key.pem -out request.pem -subj /CN=localhost
+{ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -out ca.pem -subj /CN=authority -days 30
+openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out request.pem -subj /CN=localhost
 printf 'subjectAltName=DNS:localhost,IP:127.0.0.1' > names; openssl x509 -req -in request.pem -CA ca.pem -CAkey ca.key -CAcreateserial -extfile names -out cert.pem -days 30; } 2> /dev/null
 "#;
 
@@ -46,12 +46,12 @@ user_cases! {
 $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/small; [ $(cat nginx.pid) = $! ] && echo the right pid; curl -s $URL/large | cmp - www/large && echo same
 curl -s -o /dev/null -w '%{{http_code}} %{{size_download}}\\n' $URL/zeros $URL/nosuch $URL/teapot; curl -s -r 5-20 $URL/large | md5sum; curl -s --unix-socket socket http://x/small; curl -s $URL/proxy/large | cmp - www/large && echo same by proxy
 curl -s -T www/large $URL/put; echo; curl -sZ $URL/large -o 1.out $URL/large -o 2.out $URL/large -o 3.out $URL/large -o 4.out 2> /dev/null; cmp 1.out www/large && cmp 2.out 1.out && cmp 3.out 1.out && cmp 4.out 1.out && echo four
-ab -q -n 500 -c 10 $URL/small | grep -E '^(Complete|Failed|Non-2xx|Document Length)'; ab -q -k -n 2000 -c 20 $URL/zeros | grep -E '^(Complete|Failed|Non-2xx|Keep-Alive|HTML)'
-kill -HUP $!; for i in $(seq 20); do curl -s $URL/small; done | sort | uniq -c; kill -QUIT $!; wait $!; echo $?; ls nginx.pid; grep -c GET logs/access.log; grep -v notice logs/error.log | sed 's/.*: .[0-9]* //; s/,.*//; s:/.*/www:www:'"));
+ab -q -n $((50 * SCALE)) -c 10 $URL/small | grep -E '^(Complete|Failed|Non-2xx|Document Length)'; ab -q -k -n $((200 * SCALE)) -c 20 $URL/zeros | grep -E '^(Complete|Failed|Non-2xx|Keep-Alive|HTML)'
+kill -HUP $!; for i in $(seq $((5 * SCALE))); do curl -s $URL/small; done | sort | uniq -c; kill -QUIT $!; wait $!; echo $?; ls nginx.pid; grep -c GET logs/access.log; grep -v notice logs/error.log | sed 's/.*: .[0-9]* //; s/,.*//; s:/.*/www:www:'"));
 }
 
 cases! {
-    curl_of_home: web(&format!("{WEB}web on; nginx -p $PWD -c nginx.conf & until_served; $AF curl -s $URL/large | cmp - www/large && echo same; $AF curl -s -o 1.out $URL/large -o 2.out $URL/zeros -w '%{{http_code}} %{{size_download}} %{{remote_ip}}\\n'; cmp 1.out www/large; $AF curl -s -T www/large $URL/put; echo; $AF curl -s --unix-socket socket http://x/small; $AF curl -s http://127.0.0.1:1/; echo $?; $AF curl -s -r 5-20 $URL/large | md5sum; $AF ab -q -n 200 -c 5 $URL/small | grep -E '^(Complete|Failed)'; kill $!; wait $!; echo $?"));
+    curl_of_home: web(&format!("{WEB}web on; nginx -p $PWD -c nginx.conf & until_served; $AF curl -s $URL/large | cmp - www/large && echo same; $AF curl -s -o 1.out $URL/large -o 2.out $URL/zeros -w '%{{http_code}} %{{size_download}} %{{remote_ip}}\\n'; cmp 1.out www/large; $AF curl -s -T www/large $URL/put; echo; $AF curl -s --unix-socket socket http://x/small; $AF curl -s http://127.0.0.1:1/; echo $?; $AF curl -s -r 5-20 $URL/large | md5sum; $AF ab -q -n $((20 * SCALE)) -c 5 $URL/small | grep -E '^(Complete|Failed)'; kill $!; wait $!; echo $?"));
     tls_server: web(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
 $AF nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$((PORT + 1)); curl -s --cacert ca.pem $S/large | cmp - www/large && echo same; curl -s --tlsv1.2 --tls-max 1.2 --cacert ca.pem $S/small; curl -s $S/small; echo $?; kill $!; wait $!; echo $?"));
     tls_client: web(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
@@ -61,25 +61,24 @@ nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$(
 const REDIS: &str = "redis_up() { $1 redis-server --bind 127.0.0.1 --port $PORT --unixsocket $PWD/socket --dir $PWD --save '' --appendonly yes --appendfsync always --loglevel warning > log 2>&1 & until_served; }; redis() { redis-cli -p $PORT \"$@\"; }; ";
 
 user_cases! {
-    redis: at_home(&format!("{REDIS}redis_up \"$AF\"; redis set key value; redis get key; redis -s $PWD/socket incr n; for i in $(seq 300); do echo \"set k$i $i$i$i\"; done | redis | sort | uniq -c; head -c 3000000 /dev/zero | tr '\\0' x | redis -x set large; redis strlen large
+    redis: at_home(&format!("{REDIS}redis_up \"$AF\"; redis set key value; redis get key; redis -s $PWD/socket incr n; for i in $(seq $((50 * SCALE))); do echo \"set k$i $i$i$i\"; done | redis | sort | uniq -c; head -c 3000000 /dev/zero | tr '\\0' x | redis -x set large; redis strlen large
 redis bgsave; while redis info persistence | grep -q bgsave_in_progress:1; do sleep 0.05; done; redis info persistence | grep last_bgsave_status; redis bgrewriteaof; while redis info persistence | grep -q rewrite_in_progress:1; do sleep 0.05; done; redis info persistence | grep last_bgrewrite_status
 redis debug digest > before; redis dbsize; redis info server | grep -c process_id:$!; redis multi; redis eval 'return redis.call(\"get\", KEYS[1])' 1 key; redis shutdown; wait $!; echo $?
 redis-check-rdb dump.rdb | grep -c 'RDB looks OK'; redis_up; redis debug digest | cmp - before && echo intact; redis shutdown; wait $!; echo $?; rm -rf log before dump.rdb appendonlydir")).tools(&["redis-server", "redis-cli"]).seconds(120);
 }
 
-cases! {}
-
 /// A user of this number has a name only by this library.
 const NAMED: &str = "printf 'afield:x:%d:%d::%s:/bin/sh\\n' $(id -u) $(id -g) $PWD > passwd; echo afield:x:$(id -g): > group; export NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group LD_PRELOAD=libnss_wrapper.so; ";
 
+/// `initdb` takes longer than all the rest: it is afield in the long run.
 fn postgres() -> Case {
     at_home(&format!("PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; {NAMED}
-$AF initdb -D data -A trust -U me > log 2>&1; echo initdb $?; echo \"unix_socket_directories='$PWD'
+$([ $SCALE = 1 ] || echo $AF) initdb --no-sync -D data -A trust -U me > log 2>&1; echo initdb $?; echo \"unix_socket_directories='$PWD'
 listen_addresses='127.0.0.1'
 port=$PORT\" >> data/postgresql.conf; export PGHOST=127.0.0.1 PGPORT=$PORT PGUSER=me PGDATABASE=postgres
 $AF postgres -D data >> log 2>&1 & until pg_isready -q; do kill -0 $! || break; sleep 0.1; done
-psql -Atc 'select 1 + 1'; psql -h $PWD -Atc \"select count(*) > 50 from pg_catalog.pg_class\"; $AF psql -Atc 'create table t as select i, md5(i::text) from generate_series(1, 20000) i; create index on t(md5); select count(*), sum(i) from t; analyze t'
-psql -Atc \"copy t to stdout\" | md5sum; pgbench -q -i -s 1 > /dev/null 2>&1; echo $?; pgbench -c 4 -j 2 -t 50 2>&1 | grep -E 'actually processed|failed transactions'; psql -Atc 'select count(*), sum(delta) = (select sum(abalance) from pgbench_accounts) from pgbench_history'
+psql -Atc 'select 1 + 1'; psql -h $PWD -Atc \"select count(*) > 50 from pg_catalog.pg_class\"; $AF psql -Atc 'create table t as select i, md5(i::text) from generate_series(1, '$((2000 * SCALE))') i; create index on t(md5); select count(*), sum(i) from t; analyze t'
+psql -Atc \"copy t to stdout\" | md5sum; pgbench -q -i -I dtGp -s 1 > /dev/null 2>&1; echo $?; pgbench -c 4 -j 2 -t $((10 * SCALE)) 2>&1 | grep -E 'actually processed|failed transactions'; psql -Atc 'select count(*), sum(delta) = (select sum(abalance) from pgbench_accounts) from pgbench_history'
 until [ $(psql -Atc \"select count(*) from pg_stat_activity where backend_type = 'client backend'\") = 1 ]; do sleep 0.1; done; (psql -Atc 'select pg_sleep(30)' 2>&1 | head -n 1) & W=$!; until psql -Atc \"select pg_cancel_backend(pid) from pg_stat_activity where query like 'select pg_sleep%' and state = 'active'\" | grep -q t; do sleep 0.1; done; wait $W
 psql -Atc 'set max_parallel_workers_per_gather = 2; set parallel_setup_cost = 0; set min_parallel_table_scan_size = 0; select count(*) from t where md5 like $$%7%$$'; pg_dump -t t | grep -v restrict | md5sum; $AF pg_ctl -D data stop -m fast -s; wait $!; echo postgres $?; pg_controldata data | grep 'cluster state'; pg_checksums -D data > /dev/null 2>&1; rm -rf data log passwd group"))
     .tools(&["bash"]).needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").needs("/usr/lib/postgresql").seconds(300)
@@ -133,11 +132,17 @@ user_only! {
     postgres: postgres();
     ssh_client: ssh("", "$AF");
     ssh_server: ssh("$AF", "");
-    ssh_both: ssh("$AF", "$AF");
     /// Further sessions go to the first by way of a UNIX socket, their descriptors with them.
     ssh_shared: at_home(&format!("{NAMED}{SSH}/usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; $AF ssh -F config -M -S $PWD/in/mux -f -N 127.0.0.1 > /dev/null 2>&1; $AF ssh -F config -S $PWD/in/mux -O check 127.0.0.1 2>&1 | sed 's/[0-9]//g'; echo word | $AF ssh -F config -S $PWD/in/mux 127.0.0.1 'cat; echo shared; exit 5'; echo $?; $AF ssh -F config -S $PWD/in/mux 127.0.0.1 cat $PWD/large | cmp - large && echo same; $AF ssh -F config -S $PWD/in/mux -O exit 127.0.0.1 2>&1; kill $!; wait $!; echo $?{SSH_CLEAN}")).tools(&["ssh"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
     /// A port of home's led through the connection. (`ssh` may look whether it is to end just before the signal comes, and then wait.)
     ssh_forward: at_home(&format!("{NAMED}{SSH}mkdir www; cp large www; /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; P=$!; python3 -m http.server -b 127.0.0.1 -d www $((PORT + 1)) 2> /dev/null & W=$!; until_served $((PORT + 1)); $AF ssh -F config -N -L 127.0.0.1:$((PORT + 2)):127.0.0.1:$((PORT + 1)) 127.0.0.1 & until_served $((PORT + 2)); curl -s http://127.0.0.1:$((PORT + 2))/large | cmp - large && echo same; while kill $! 2> /dev/null; do sleep 0.1; done; wait $!; kill $W $P; wait; rm -r www{SSH_CLEAN}")).tools(&["ssh", "python3", "curl"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
+}
+
+#[test]
+#[ignore = "long run"]
+fn ssh_both() {
+    only_user("ssh_both", &ssh("$AF", "$AF"), Place::Tcp);
+    only_user("ssh_both", &ssh("$AF", "$AF"), Place::Embedded);
 }
 
 fn python(script: &str) -> Case {
@@ -165,7 +170,7 @@ class Client(asyncio.DatagramProtocol):
 async def main():
     server = await asyncio.start_server(serve, "127.0.0.1", 0, backlog=300); unix = await asyncio.start_unix_server(serve, "u")
     for address in (server.sockets[0].getsockname(), "u"):
-        print(sum(await asyncio.gather(*(call(address, i) for i in range(100)))))
+        print(sum(await asyncio.gather(*(call(address, i) for i in range(0, 100, 10 // int(os.environ["SCALE"]))))))
     loop = asyncio.get_running_loop(); transport, _ = await loop.create_datagram_endpoint(Echo, local_addr=("127.0.0.1", 0))
     _, client = await loop.create_datagram_endpoint(Client, remote_addr=transport.get_extra_info("sockname")); print(await client.done)
     try: await asyncio.open_connection("127.0.0.1", 1)
@@ -391,9 +396,7 @@ fn x11(afield: &str) -> Case {
 
 cases! {
     display_client: display("client=$AF");
-    display_server: display("server=$AF");
     x11_client: x11("client=$AF");
-    x11_server: x11("server=$AF");
 }
 
 long_cases! {
@@ -406,6 +409,8 @@ long_cases! {
     nginx_under_load: web(&format!("{WEB}web on; $AF nginx -p $PWD -c nginx.conf & until_served; wrk -t 2 -c 50 -d 1 --timeout 30 $URL/small > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; grep -c Requests/sec wrk.out; wrk -t 2 -c 8 -d 1 --timeout 30 $URL/large > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; curl -s $URL/large | cmp - www/large && echo same; kill -QUIT $!; wait $!; echo $?"));
     tls_both: afield(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
 nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$((PORT + 1)); curl -s --cacert ca.pem $S/large | cmp - www/large && echo same; curl -s $S/small; echo $?; kill $!; wait $!; echo $?{CLEAN}")).tools(&["nginx", "curl", "openssl"]).seconds(120);
+    display_server: display("server=$AF");
+    x11_server: x11("server=$AF");
     display_both: Case::guest_bash(&format!("{PICTURE}{DISPLAY}")).tools(WAYLAND_TOOLS);
     x11_both: Case::guest_bash(&format!("{PICTURE}{X11}")).tools(X11_TOOLS);
     python_multiprocessing: python(MULTIPROCESSING);

@@ -22,7 +22,7 @@ every_place! {
 
 cases! {
     long_pipeline: Case::guest("seq 1 20000 | grep -v 7 | sed 's/^/n/' | sort -r | head -n 100 | md5sum | cut -c1-32");
-    pipeline_of_much: Case::guest("head -c 20000000 /dev/zero | tr '\\0' x | cat | wc -c");
+    pipeline_of_much: Case::guest("head -c $((4 * SCALE))M /dev/zero | tr '\\0' x | cat | wc -c");
     pipe_status: Case::guest_bash("false | true | exit 3; echo ${PIPESTATUS[@]}; set -o pipefail; false | true; echo $?");
     broken_pipe: Case::guest_bash("yes | head -n 1; echo ${PIPESTATUS[@]}");
     broken_pipe_ignored: Case::guest_bash("trap '' PIPE; (seq 1 1000000; echo $? >&2) 2>err | head -n 1; cat err | tail -n 1");
@@ -56,7 +56,7 @@ cases! {
     /// (What Bash prints goes line by line, and a shell that reads a script takes what is there.)
     script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script");
     /// Lines of several writers, of whose reader takes his time, stay whole.
-    standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq 3000); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
+    standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
     /// Whoever would write to a running program's file is refused, wherever the program computes.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & until [ \"$(cat /proc/$!/comm)\" = prog ]; do sleep 0.02; done; until ! true >> prog; do sleep 0.02; done 2> /dev/null; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
@@ -67,7 +67,7 @@ cases! {
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
     exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");
     /// A signal that is ignored comes while files are closed for another program, which waits for home: closing drops a lock.
-    exec_while_signalled: Case::home_bash("$AF perl again.pl 100 & p=$!; while kill -WINCH $p 2> /dev/null; do sleep 0.001; done; wait $p; echo $?")
+    exec_while_signalled: Case::home_bash("$AF perl again.pl $((15 * SCALE)) & p=$!; while kill -WINCH $p 2> /dev/null; do sleep 0.001; done; wait $p; echo $?")
         .setup("echo 'use Fcntl q(:flock); $n = shift; $n or exit 7; open F, q(>>f) or die; flock F, LOCK_EX; syswrite F, 1; exec $^X, $0, $n - 1' > again.pl").tools(&["perl"]);
     exec_redirects: Case::guest("exec 3>out 4<>rw; echo three >&3; echo four >&4; exec 3>&-; cat out rw; echo x >&3; echo $?");
     many_descriptors: Case::guest_bash("for i in {3..200}; do eval \"exec $i>f$i\"; done; for i in {3..200}; do eval \"echo $i >&$i\"; done; cat f* | sort -n | md5sum");
@@ -79,7 +79,7 @@ cases! {
     test_files: Case::guest("mkfifo p; ln -s nowhere l; mkdir d; :>f; for x in p l d f n /dev/null; do for t in b c d e f g h k L p r s S u w x; do [ -$t $x ] && printf %s $t; done; echo \" $x\"; done");
     /// A process begins with no times, whatever its parent has used; how long a fork takes is not said here.
     times_of_children: Case::guest_bash("i=0; while [ $i -lt 100000 ]; do i=$((i+1)); done; times | head -n 1 | grep -c '^0m0.0.*s 0m0.0'; times | tail -n 1; ( i=0; while [ $i -lt 100000 ]; do i=$((i+1)); done ); times | tail -n 1; times > t; tail -n 1 t | grep -c '^0m0.0'; rm t");
-    big_environment: Case::guest_bash("for i in {1..500}; do export V$i=$(printf %0200d $i); done; env | grep ^V | sort | md5sum; sh -c 'echo ${#V500}'");
+    big_environment: Case::guest_bash("for i in {1..500}; do printf -v V$i %0200d $i; export V$i; done; env | grep ^V | sort | md5sum; sh -c 'echo ${#V500}'");
     long_argument_list: Case::guest_bash("printf '%s\n' {1..40000} | wc -l; /bin/echo {1..20000} | md5sum; /bin/echo $(printf %0200000d 1) 2>&1 | cut -c1-60");
     xargs: Case::guest("seq 1 1000 | xargs -n 50 -P 4 sh -c 'echo $#' x | sort | uniq -c");
     tee_and_fifo: Case::guest("mkfifo p; (tr a-z A-Z < p > out) & seq 1 5 | sed 's/^/line/' > p; wait; cat out");

@@ -6,7 +6,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use afield_abi::arch::native::detour::MARK;
-use afield_e2e::{Arena, Case, Ended, Mode, Place, Process, cases, long_cases, mask, need, user_cases};
+use afield_e2e::{
+    Arena, Case, Ended, Mode, Place, Process, cases, long_cases, mask, need, rounds, user_cases,
+};
 
 user_cases! {
     connecting: Case::program("connecting");
@@ -344,7 +346,7 @@ def tx(s):
     at = 0
     while at < N: at += os.write(s.fileno(), data[at:at + 7777])
     s.shutdown(socket.SHUT_WR)
-for _ in range(4):
+for _ in range(int(os.environ["SCALE"])):
     l = socket.create_server(("127.0.0.1", 0)); a = socket.create_connection(l.getsockname()); b, _ = l.accept()
     ts = [threading.Thread(target=tx, args=(s,)) for s in (a, b)]
     for t in ts: t.start()
@@ -385,16 +387,16 @@ cases! {
     all_of_much: Case::guest("python3 script.py; rm all").setup(&format!("cat > script.py <<'END'\n{ALL}\nEND\n")).tools(&["python3"]);
     local_streams: Case::home("python3 local.py peer place > served & $AF python3 local.py guest place; wait; cat served; rm place passed")
         .setup(&format!("cat > local.py <<'END'\n{LOCAL_STREAMS}\nEND\n")).tools(&["python3"]);
-    taking_turns: Case::home("mkfifo go done; python3 turns.py peer 40 & while ! [ -s port ]; do sleep 0.01; done; $AF python3 turns.py guest 40 $(cat port); wait; rm go done port")
+    taking_turns: Case::home("mkfifo go done; python3 turns.py peer $((8 * SCALE)) & while ! [ -s port ]; do sleep 0.01; done; $AF python3 turns.py guest $((8 * SCALE)) $(cat port); wait; rm go done port")
         .setup(&format!("cat > turns.py <<'END'\n{TAKING_TURNS}\nEND\n")).tools(&["python3"]).seconds(120);
     relaying: Case::home("mkfifo place; $AF python3 relaying.py serve place > served & python3 relaying.py call place; wait; cat served; rm place told answer stored")
         .setup(&format!("cat > relaying.py <<'END'\n{RELAYING}\nEND\n")).tools(&["python3"]).seconds(240);
     cancelled: Case::home("mkfifo place; $AF $BIN/cancelled serve place > served & $BIN/cancelled call place; wait; cat served; rm place")
         .with_program("cancelled").seconds(120);
     both_ways: Case::guest("python3 script.py").setup(&format!("cat > script.py <<'END'\n{BOTH_WAYS}\nEND\n")).tools(&["python3"]).seconds(240);
-    flowing_from_home: flowing("", "$AF", 1, 1500);
-    flowing_to_home: flowing("$AF", "", 4, 1500);
-    flowing_between_jobs: flowing("$AF", "$AF", 5, 1500);
+    flowing_from_home: flowing("", "$AF", 1, rounds(400, 1500));
+    flowing_to_home: flowing("$AF", "", 4, rounds(400, 1500));
+    flowing_between_jobs: flowing("$AF", "$AF", 5, rounds(400, 1500));
 }
 
 cases! {
@@ -485,7 +487,8 @@ serve() if sys.argv[1] == "serve" else call()
 "#;
 
 const MANY: &str = r#"
-import socket, threading, hashlib
+import os, socket, threading, hashlib
+N = 25 * int(os.environ["SCALE"])
 l = socket.create_server(("127.0.0.1", 0), backlog=500)
 def serve(c):
     with c:
@@ -493,7 +496,7 @@ def serve(c):
         while b := c.recv(65536): h.update(b)
         c.sendall(h.digest())
 def loop():
-    for _ in range(200): threading.Thread(target=serve, args=(l.accept()[0],)).start()
+    for _ in range(N): threading.Thread(target=serve, args=(l.accept()[0],)).start()
 t = threading.Thread(target=loop); t.start(); good = []
 def call(i):
     data = bytes([i]) * (i * 1000 + 1)
@@ -501,6 +504,6 @@ def call(i):
         c.sendall(data); c.shutdown(socket.SHUT_WR); got = b""
         while b := c.recv(100): got += b
     good.append(got == hashlib.sha256(data).digest())
-ts = [threading.Thread(target=call, args=(i,)) for i in range(200)]
+ts = [threading.Thread(target=call, args=(i,)) for i in range(N)]
 [x.start() for x in ts]; [x.join() for x in ts]; t.join(); print(sum(good))
 "#;

@@ -27,7 +27,7 @@ cases! {
     argument_zero: Case::home_bash("(exec -a odd $AF sh -c 'echo $0') | wc -l; $AF sh -c 'echo $0 $# \"$@\"' zero '' 'a b' \"$(printf 'new\nline')\" '*'");
     odd_arguments: Case::home_bash("$AF printf '%s|' $'\\xff\\xfe' '' ' ' '--' '-n' '$HOME' \"'\" '\"'");
     variable_without_name: Case::home_bash("env -i AFIELD_E2E=$AFIELD_E2E AFIELD_RUNTIME_DIR=$AFIELD_RUNTIME_DIR XDG_CONFIG_HOME=$XDG_CONFIG_HOME 'A=1=2' 'B=' \"$(printf 'C=x\ny')\" ${AF:-env} env | sort").mask(|bytes| without_lines(bytes, b"AFIELD"));
-    every_exit_status: Case::home("for i in $(seq 0 255); do $AF sh -c \"exit $i\"; [ $? = $i ] || echo $i gave $?; done; echo done").seconds(180);
+    every_exit_status: Case::home("for i in $(seq 0 $((SCALE > 1 ? 1 : 17)) 255) 1 125 126 127 128; do $AF sh -c \"exit $i\"; [ $? = $i ] || echo $i gave $?; done; echo done").seconds(180);
     some_exit_statuses: Case::guest("i=0; while [ $i -le 255 ]; do (exit $i); [ $? = $i ] || echo $i; i=$((i+1)); done; echo done");
     death_by_each_signal: Case::home_bash("for s in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 24 25 26 27 29 30 31 34 50 64; do $AF sh -c \"kill -$s \\$\\$; sleep 10\" 2>/dev/null; echo $s $?; done 2>&1 | grep -v bash:").seconds(120);
     death_of_children: Case::guest_bash("for s in 1 2 3 4 6 8 9 11 13 14 15 31 34 64; do sh -c \"kill -$s \\$\\$; sleep 10\"; echo $s $?; done 2>/dev/null");
@@ -39,7 +39,7 @@ cases! {
     /// Jobs get the very pids that a guest's threads have. In a pid namespace of its own this user can choose them.
     beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\n${AF:+${AF%% run*} agent stop}\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
     /// The job asks for another program in place of the first, whose guest is just about to end.
-    script_without_line_itself: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq 40); do $AF ./s $i || echo $?; done");
+    script_without_line_itself: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq $((10 * SCALE))); do $AF ./s $i || echo $?; done");
     script_interpreter_missing: Case::home("printf '#!/no/such\\n' > s; chmod +x s; $AF sh -c './s; echo $?' 2>&1; $AF sh -c 'exec ./s' 2>/dev/null; echo $?");
     null_input: Case::home("$AF cat < /dev/null; echo $?; $AF sh -c '[ -c /dev/stdin ] && stat -L -c %F /dev/stdin' < /dev/null");
     null_output: Case::home("$AF sh -c 'echo x; echo y >&2; ls -l /proc/self/fd/1 | sed s/.*-.//' > /dev/null; $AF seq 1 100000 > /dev/null; echo $?");
@@ -56,15 +56,15 @@ cases! {
     read_write_input: Case::home("$AF sh -c 'read a; echo new >&0; echo $a' 0<> f; cat f").setup("printf 'line1\nline2\nline3\n' > f");
     output_to_pipe_of_home: Case::home("$AF seq 1 100000 | md5sum; seq 1 100000 | $AF md5sum; $AF seq 1 1000 | $AF sort -rn | $AF head -n 3");
     /// Jobs that begin while others do: what comes for a deputy as it becomes one is not lost.
-    pipes_one_after_the_other: Case::home("for i in $(seq 40); do $AF seq 1 1000 | $AF sort -rn | $AF head -n 1; done; for i in $(seq 40); do $AF cat < f | $AF wc -c & done; wait").setup("seq 1 100 > f");
+    pipes_one_after_the_other: Case::home("for i in $(seq $((10 * SCALE))); do $AF seq 1 1000 | $AF sort -rn | $AF head -n 1; done; for i in $(seq $((10 * SCALE))); do $AF cat < f | $AF wc -c & done; wait").setup("seq 1 100 > f");
     two_to_one: Case::home("$AF sh -c 'echo out; echo err >&2; echo out2' 2>&1 | cat; $AF sh -c 'echo out; echo err >&2; echo out2' > f 2>&1; cat f");
     broken_pipe_at_home: Case::home_bash("$AF yes | head -n 1; echo ${PIPESTATUS[@]}; $AF sh -c 'trap \"\" PIPE; yes 2>&1 >&3 | cut -c1-60 >&2' 3>&1 2>err | head -n 1; cat err");
     /// When a guest has ended, home's kernel has closed what it had open: its programs can be executed, its locks be had.
-    files_closed_at_the_end: Case::home("for i in $(seq 40); do $AF sh -c 'cat /bin/true > prog; chmod +x prog'; ./prog || echo $?; rm prog; $AF flock f true; flock -n f true || echo held; done; echo done").tools(&["flock"]);
+    files_closed_at_the_end: Case::home("for i in $(seq $((10 * SCALE))); do $AF sh -c 'cat /bin/true > prog; chmod +x prog'; ./prog || echo $?; rm prog; $AF flock f true; flock -n f true || echo held; done; echo done").tools(&["flock"]);
     /// The same while the guest lives: who is told after a file was closed finds it closed.
-    files_closed_before_a_message: Case::home("mkfifo told go; $AF sh -c 'for i in $(seq 40); do exec 9> f; flock 9; exec 9>&-; echo > told; read x < go; done' & for i in $(seq 40); do read x < told; flock -n f true || echo held; echo > go; done; wait; echo done").tools(&["flock"]);
+    files_closed_before_a_message: Case::home("mkfifo told go; $AF sh -c 'for i in $(seq $((10 * SCALE))); do exec 9> f; flock 9; exec 9>&-; echo > told; read x < go; done' & for i in $(seq $((10 * SCALE))); do read x < told; flock -n f true || echo held; echo > go; done; wait; echo done").tools(&["flock"]);
     fifo_of_home: Case::home("mkfifo p; $AF sh -c 'cat p; echo end' & echo through > p; wait; (cat p > got) & $AF sh -c 'echo back > p'; wait; cat got");
-    large_input: Case::home("head -c 50000000 /dev/zero | $AF wc -c; $AF head -c 30000000 /dev/zero | wc -c");
+    large_input: Case::home("head -c $((10 * SCALE))M /dev/zero | $AF wc -c; $AF head -c $((6 * SCALE))M /dev/zero | wc -c");
     pid_is_the_jobs: Case::home("$AF sh -c 'echo $$ > pid' & p=$!; wait $p; [ $(cat pid) = $p ] && echo same; rm pid");
     parent_is_the_shell: Case::home("$AF sh -c 'echo $PPID > ppid'; [ $(cat ppid) = $$ ] && echo same; rm ppid");
     kill_from_home: Case::home("mkfifo p; $AF sh -c 'trap \"echo got it; exit 3\" TERM; echo ready > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?; $AF sh -c 'echo ready > p; exec sleep 60' & read x < p; kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?");

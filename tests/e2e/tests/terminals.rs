@@ -738,7 +738,7 @@ fn htop(mode: Mode) {
         return;
     };
     pair.until_row("$");
-    pair.keys("htop --readonly\r");
+    pair.keys("htop --readonly --delay 100\r");
     pair.until_both("F10Quit");
     pair.keys("h");
     pair.until("syscalls with strace");

@@ -10,7 +10,7 @@ ln a/one a/b/hard; ln a/one hard2; ln -s a/one soft; ln -s nowhere dangling; ln 
 echo x > 'with space/ leading'; echo y > $'new\nline'; echo z > $'not\xffutf8\xfe'; echo q > 'quote"'"'"'s'; echo s > '*?['; echo d > -dash
 echo u > 'ünïcödé'; echo t > $'tab\there'; echo b > 'back\slash'
 long=$(printf %0255d 7); echo l > "$long"
-mkfifo fifo; seq 1 20000 > numbers; truncate -s 10M sparse; printf end | dd of=sparse bs=1 seek=5000000 conv=notrunc status=none
+mkfifo fifo; seq 1 20000 > numbers; truncate -s $((2 * SCALE))M sparse; printf end | dd of=sparse bs=1 seek=1000000 conv=notrunc status=none
 chmod 640 a/one; chmod 755 a/b/two; chmod 400 a/nothing; chmod 2755 a/b/c; chmod 1777 empty
 find . -exec touch -h -d '2020-02-02 02:02:02.123456789 UTC' {} +
 cd .."#;
@@ -37,12 +37,12 @@ cases! {
     rsync: Case::guest("rsync -aHAX tree/ one/; rsync -a --delete one/a/ one/with*/; rsync -a -i tree/ one/ | sort; rsync -ac --inplace tree/numbers other").setup(TREE).tools(&["rsync"]);
     tar_of_home: Case::home("tar -C tree --sort=name -cf - . | $AF tar -C . -xpf - ; $AF tar --sort=name -C tree -cf - . | md5sum; tar --sort=name -C tree -cf - . | md5sum").setup(TREE);
     cpio: Case::guest("cd tree; find . -depth -print0 | LC_ALL=C sort -z | cpio -0 -o -H newc --quiet --reproducible | (mkdir ../out; cd ../out; cpio -idm --quiet); ls ../out | wc -l").setup(TREE).tools(&["cpio"]);
-    zip_and_compress: Case::guest("tar -C tree --sort=name -cf t.tar .; gzip -nk t.tar; xz -k t.tar; bzip2 -k t.tar; for f in t.tar.*; do md5sum < $f; done; gunzip -c t.tar.gz | cmp - t.tar && xz -dc t.tar.xz | cmp - t.tar && echo same; rm t.tar*").setup(TREE).tools(&["xz", "bzip2"]);
+    zip_and_compress: Case::guest("tar -C tree --sort=name -cf t.tar .; gzip -nk t.tar; xz -0k t.tar; bzip2 -k t.tar; for f in t.tar.*; do md5sum < $f; done; gunzip -c t.tar.gz | cmp - t.tar && xz -dc t.tar.xz | cmp - t.tar && echo same; rm t.tar*").setup(TREE).tools(&["xz", "bzip2"]);
     deep: Case::guest("i=0; while [ $i -lt 60 ]; do d=dir-number-$i-with-a-rather-long-name; mkdir $d; cd $d || exit; i=$((i+1)); done; pwd | wc -c; echo deep > file; cd -P ..; cat */file; cd ../../..; find . -name file | wc -c");
-    large_directory: Case::guest("mkdir d; cd d; seq -f 'entry-%05g' 1 3000 | xargs touch; ls | wc -l; ls | md5sum; find . -name '*77*' | wc -l; ls -U | sort | md5sum; rm *5; ls | wc -l; rm -r ../d").seconds(120);
-    large_directory_of_home: Case::home("mkdir d; seq -f 'd/entry-%05g' 1 3000 | xargs touch; $AF sh -c 'ls d | md5sum; ls -l d | wc -l; rm d/*3'; ls d | md5sum; rm -r d").seconds(120);
-    many_small_files: Case::guest("for i in $(seq 1 300); do echo $i > f$i; done; cat f* | sort -n | md5sum; for i in $(seq 1 300); do mv f$i g$i; done; ls | wc -l; grep -l 7 g* | wc -l; rm g*");
-    sparse: Case::guest("truncate -s 200M big; echo x >> big; stat -c %s big; du -k big | cut -f1; cp --sparse=auto big copy; cmp big copy && du -k copy | cut -f1; rm big copy").seconds(120);
+    large_directory: Case::guest("mkdir d; cd d; seq -f 'entry-%05g' 1 $((600 * SCALE)) | xargs touch; ls | wc -l; ls | md5sum; find . -name '*77*' | wc -l; ls -U | sort | md5sum; rm *5; ls | wc -l; rm -r ../d").seconds(120);
+    large_directory_of_home: Case::home("mkdir d; seq -f 'd/entry-%05g' 1 $((600 * SCALE)) | xargs touch; $AF sh -c 'ls d | md5sum; ls -l d | wc -l; rm d/*3'; ls d | md5sum; rm -r d").seconds(120);
+    many_small_files: Case::guest("for i in $(seq $((30 * SCALE))); do echo $i > f$i; done; cat f* | sort -n | md5sum; for i in $(seq $((30 * SCALE))); do mv f$i g$i; done; ls | wc -l; grep -l 7 g* | wc -l; rm g*");
+    sparse: Case::guest("truncate -s $((20 * SCALE))M big; echo x >> big; stat -c %s big; du -k big | cut -f1; cp --sparse=auto big copy; cmp big copy && du -k copy | cut -f1; rm big copy").seconds(120);
     changed_by_home: Case::home("echo 1 > f; $AF sh -c 'cat f; echo 2 > f'; cat f; echo three > f; $AF cat f; rm f; $AF cat f 2>/dev/null; echo $?; mkdir f; $AF stat -c %F f");
     changed_meanwhile: Case::home("mkfifo to from; $AF sh -c 'while read x; do cat f 2>/dev/null || echo none; ls | wc -l; stat -c %s f 2>/dev/null; echo done > from; done < to' > out & exec 3>to 4<>from; for i in 1 2 3; do echo version $i > f; echo go >&3; read x <&4; rm f; echo go >&3; read x <&4; : > new$i; done; exec 3>&-; wait; cat out");
     editing: Case::guest("seq 1 1000 > f; sed -i s/5/five/ f; perl -pi -e 's/7/seven/' f; sort -o f f; md5sum < f; truncate -s 100 f; tail -c 20 f; split -l 5 f part; cat part* | cmp - f && ls").tools(&["perl"]);

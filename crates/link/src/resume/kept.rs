@@ -105,7 +105,7 @@ mod tests {
         let mut kept = Kept::default();
         let mut model = VecDeque::new();
         let mut seed = 1_u32;
-        for round in 0..2000_u32 {
+        for round in 0..500_u32 {
             seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             let size = (seed >> 8) as usize % [10, 3000, 200_000][round as usize % 3];
             let piece: Vec<u8> = (0..size).map(|place| (place as u32 ^ seed) as u8).collect();

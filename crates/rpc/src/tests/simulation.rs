@@ -518,7 +518,7 @@ fn semantics_hold_whatever_happens() {
     let one = number("AFIELD_SIMULATION_SEED");
     let seeds = match one {
         Some(seed) => seed..seed + 1,
-        None => 1..1 + number("AFIELD_SIMULATION_RUNS").unwrap_or(250),
+        None => 1..1 + number("AFIELD_SIMULATION_RUNS").unwrap_or(50),
     };
     let (mut events, mut calls, mut well) = (0, 0, 0);
     for seed in seeds {

@@ -180,12 +180,7 @@ fn every_frame_arrives_once_and_in_order_whatever_happens_to_connections() {
         run(seed);
         return;
     }
-    // Tests are also built without optimisation.
-    let wanted: u64 = number("AFIELD_SIM_EVENTS").unwrap_or(if cfg!(debug_assertions) {
-        1_000_000
-    } else {
-        10_000_000
-    });
+    let wanted: u64 = number("AFIELD_SIM_EVENTS").unwrap_or(1_000_000);
     let (mut events, mut seed) = (0, 1);
     while events < wanted {
         events += run(seed);

@@ -162,12 +162,14 @@ mod tests {
         assert_eq!(drafts.read(1, 0, 1), None);
         for node in 0..2 * FILES_MAX as u64 {
             drafts.begin(node);
-            drafts.write(node, 0, &[1; FILE_BYTES_MAX / 2]);
-            drafts.write(node, 0, &[2; FILE_BYTES_MAX / 2]);
+            // Small ones reach the bound of files, and then large ones that of bytes.
+            let is_large = node >= (2 * FILES_MAX - 4 * BYTES_MAX / FILE_BYTES_MAX) as u64;
+            let length = if is_large { FILE_BYTES_MAX / 2 } else { 8 };
+            drafts.write(node, 0, &vec![1; length]);
+            drafts.write(node, 0, &vec![2; length]);
+            assert!(drafts.bytes <= BYTES_MAX && drafts.of.len() <= FILES_MAX);
         }
-        assert!(
-            drafts.bytes <= BYTES_MAX && drafts.of.len() <= FILES_MAX && drafts.order.len() <= 2 * FILES_MAX
-        );
+        assert!(drafts.order.len() <= 2 * FILES_MAX);
         assert_eq!(drafts.read(0, 0, 1), None);
         let last = 2 * FILES_MAX as u64 - 1;
         assert_eq!(drafts.read(last, 5, 2), Some(&[2, 2][..]));
