@@ -4,7 +4,6 @@ use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Job, Mode, Place, need, skip};
 use rustix::process::{Pid, Signal, kill_process};
@@ -238,17 +237,9 @@ fn bounded(arena: &mut Arena, sum: &str) {
     for _ in 0..2 {
         read(arena, sum);
         settled(arena);
-        let kept = || -> u64 {
-            let lengths = pieces(arena).into_iter().map(fs::metadata);
-            lengths.flatten().map(|piece| piece.len()).sum()
-        };
-        // What is too much is removed when the last of it has been written.
-        let until = Instant::now() + Duration::from_secs(20);
-        while kept() > 1_000_000 {
-            assert!(Instant::now() < until, "{}", kept());
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        assert!(kept() >= 500_000, "{}", kept());
+        let length = |piece| fs::metadata(piece).expect("no session is left").len();
+        let bytes: u64 = pieces(arena).into_iter().map(length).sum();
+        assert!((500_000..=1_000_000).contains(&bytes), "{bytes}");
     }
 }
 

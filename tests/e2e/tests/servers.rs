@@ -70,7 +70,7 @@ redis-check-rdb dump.rdb | grep -c 'RDB looks OK'; redis_up; redis debug digest 
 /// A user of this number has a name only by this library.
 const NAMED: &str = "printf 'afield:x:%d:%d::%s:/bin/sh\\n' $(id -u) $(id -g) $PWD > passwd; echo afield:x:$(id -g): > group; export NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group LD_PRELOAD=libnss_wrapper.so; ";
 
-/// `initdb` takes longer than all the rest: it is afield in the long run.
+/// `initdb` takes as long as all the rest: it is afield only in the long run.
 fn postgres() -> Case {
     at_home(&format!("PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; {NAMED}
 $([ $SCALE = 1 ] || echo $AF) initdb --no-sync -D data -A trust -U me > log 2>&1; echo initdb $?; echo \"unix_socket_directories='$PWD'

@@ -136,9 +136,8 @@ impl Store {
         }
         let mut room = self.room.lock()?;
         for (path, piece) in &missing {
-            room.make(piece.len() as u64)?;
+            room.reserve(piece.len() as u64)?;
             self.write(path, piece)?;
-            room.take(piece.len() as u64)?;
         }
         Ok(missing.len())
     }

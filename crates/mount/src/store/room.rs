@@ -1,22 +1,20 @@
 //! The bound on what a store keeps, over all homes and all sessions.
 //!
 //! How much there is stands in a file, changed under its lock with every piece, so that nobody has to look through the directories.
-//! A process that dies in between, or a user who removes files, makes it wrong; it is counted anew whenever room has to be made.
+//! A piece counts before it is written, since a session may end at any moment. So the total can be too high, as it is after a user has removed
+//! files, but not too low; it is counted anew whenever room has to be made.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
 
 /// What the names of unfinished files begin with.
 pub const UNFINISHED: &str = ".unfinished-";
-
-/// An unfinished file that has not been written to for so long is left over.
-const LEFT_OVER: Duration = Duration::from_secs(600);
 
 /// Room is made for as much more, in parts of the whole, as that it is not soon needed again.
 const SPARE_PART: u64 = 10;
@@ -78,11 +76,17 @@ struct Kept {
 }
 
 impl Locked<'_> {
-    /// Makes room for a piece.
+    /// Counts a piece that is about to be written, and makes room for it.
     ///
     /// # Errors
     /// `StorageFull` if there can be none.
-    pub fn make(&mut self, bytes: u64) -> io::Result<()> {
+    pub fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        self.make(bytes)?;
+        self.bytes += bytes;
+        self.save()
+    }
+
+    fn make(&mut self, bytes: u64) -> io::Result<()> {
         let most = self.room.most_bytes;
         if self.bytes.saturating_add(bytes) <= most {
             return Ok(());
@@ -108,17 +112,11 @@ impl Locked<'_> {
         }
     }
 
-    /// A piece has been added.
-    pub fn take(&mut self, bytes: u64) -> io::Result<()> {
-        self.bytes += bytes;
-        self.save()
-    }
-
     fn save(&self) -> io::Result<()> {
         self.room.total.write_all_at(&self.bytes.to_le_bytes(), 0)
     }
 
-    /// All pieces. Removes what unfinished files are left over.
+    /// All pieces. Removes unfinished files: only the lock's holder writes, so they are left over.
     fn all(&self) -> io::Result<Vec<Kept>> {
         let mut all = Vec::new();
         for home in folders(&self.room.directory)? {
@@ -138,7 +136,7 @@ impl Locked<'_> {
                             bytes: status.len(),
                             path: entry.path(),
                         });
-                    } else if used.elapsed().is_ok_and(|since| since > LEFT_OVER) {
+                    } else {
                         debug!("{} is left over", entry.path().display());
                         let _ = fs::remove_file(entry.path());
                     }

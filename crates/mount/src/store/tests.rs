@@ -141,6 +141,21 @@ fn what_was_not_used_goes_first_and_the_bound_holds() {
 }
 
 #[test]
+fn the_bound_holds_after_a_session_has_ended_while_it_wrote() {
+    let place = Place::new();
+    let store = place.store("a", 10_000);
+    let first = store.path(&keep(&store, &piece(0)));
+    let unfinished = first.with_file_name(format!("{}1-0", room::UNFINISHED));
+    store.room.lock().unwrap().reserve(1000).unwrap();
+    fs::write(&unfinished, piece(1)).unwrap();
+    for number in 2..30 {
+        keep(&store, &piece(number));
+        assert!(bytes_in(&place.0) <= 10_000, "with piece {number}");
+    }
+    assert!(!unfinished.exists());
+}
+
+#[test]
 fn a_wrong_total_is_put_right() {
     let place = Place::new();
     let store = place.store("a", 10_000);
