@@ -8,6 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use rustix::fs::{FlockOperation, flock};
@@ -24,6 +25,8 @@ const SPARE_PART: u64 = 10;
 pub struct Room {
     directory: PathBuf,
     total: File,
+    /// The file's lock excludes other sessions, but not this one's threads: they share the open file.
+    threads: Mutex<()>,
     most_bytes: u64,
 }
 
@@ -41,15 +44,21 @@ impl Room {
         Ok(Self {
             directory: directory.to_owned(),
             total,
+            threads: Mutex::new(()),
             most_bytes,
         })
     }
 
     /// Waits until nobody else adds pieces.
     pub fn lock(&self) -> io::Result<Locked<'_>> {
+        let turn = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
         let mut bytes = [0; 8];
-        let mut locked = Locked { room: self, bytes: 0 };
+        let mut locked = Locked {
+            room: self,
+            bytes: 0,
+            _turn: turn,
+        };
         match self.total.read_exact_at(&mut bytes, 0) {
             Ok(()) => locked.bytes = u64::from_le_bytes(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -66,6 +75,7 @@ impl Room {
 pub struct Locked<'a> {
     room: &'a Room,
     bytes: u64,
+    _turn: MutexGuard<'a, ()>,
 }
 
 /// A piece as it is on the disk.

@@ -171,6 +171,22 @@ fn a_wrong_total_is_put_right() {
 }
 
 #[test]
+fn threads_of_one_session_count_all_their_pieces() {
+    let place = Place::new();
+    let store = &place.store("a", 1_000_000);
+    std::thread::scope(|scope| {
+        for first in [0, 200] {
+            scope.spawn(move || {
+                for number in first..first + 200 {
+                    keep(store, &piece(number));
+                }
+            });
+        }
+    });
+    assert_eq!(fs::read(place.0.join("total")).unwrap(), 400_000u64.to_le_bytes());
+}
+
+#[test]
 fn sessions_do_not_disturb_each_other() {
     let place = Place::new();
     let threads: Vec<_> = (0..4)
