@@ -36,6 +36,9 @@ pub(crate) enum Look {
     All,
     /// Those that have ever been written.
     Present,
+    /// Those of them whose mapping is still tracked. The target may have no place for the pages of one that has replaced it: a dynamic
+    /// loader maps a library's data over a mapping that reaches beyond the end of the file.
+    Tracked,
     /// Those of them that were written since the last look, which this is afterwards.
     Written,
 }
@@ -246,10 +249,15 @@ fn is_zero(page: &[u8]) -> bool {
 
 /// Finds the pages of private memory that were written; returns where the search has ended.
 fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Result<u64> {
-    let written = look == Look::Written;
+    let (flags, all) = match look {
+        Look::All | Look::Present => (0, 0),
+        Look::Tracked => (0, pagemap::TRACKED),
+        // The kernel passes over mappings that it cannot protect.
+        Look::Written => (pagemap::PROTECT, pagemap::WRITTEN),
+    };
     let filter = Filter {
-        flags: if written { pagemap::PROTECT } else { 0 },
-        all: if written { pagemap::WRITTEN } else { 0 },
+        flags,
+        all,
         any: pagemap::PRESENT | pagemap::SWAPPED,
         none: pagemap::FILE | pagemap::ZERO | pagemap::GUARD,
     };

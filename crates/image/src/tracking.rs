@@ -69,7 +69,7 @@ impl Tracking {
     pub fn round(&mut self) -> io::Result<Pages> {
         let look = match std::mem::replace(&mut self.begun, true) {
             true => Look::Written,
-            false => Look::Present,
+            false => Look::Tracked,
         };
         let wanted = |&span: &Span| Wanted {
             span,

@@ -2,7 +2,6 @@
 
 mod support;
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::process::Command;
 use std::time::Duration;
 
@@ -106,22 +105,30 @@ fn a_process_leaves_its_home_and_comes_back() {
 
 #[test]
 fn a_program_that_writes_all_the_time_is_moved_while_it_runs() {
-    let seed = random();
-    println!("seed {seed}");
     let directory = Directory::new("writing");
-    // The end-to-end tests have it, too.
+    // The end-to-end tests have it, too; their long run gives it new seeds.
     let program = directory.build("../../../../tests/e2e/programs/rewriting.c");
-    let running = Running::start(&directory, Command::new(program).arg(seed.to_string()));
+    let running = Running::start(&directory, Command::new(program).arg("1"));
     running.await_line("ready");
-    let moved = running.relocate_ahead(&directory, 3);
+    let moved = running.relocate_ahead(&directory, 3, |_| {});
     // It goes on with its memory as with its own.
     std::thread::sleep(Duration::from_millis(200));
     moved.signal("-USR1");
     assert_eq!(moved.finish(), "ready\nall is as it was written\n");
 }
 
-fn random() -> u32 {
-    RandomState::new().build_hasher().finish() as u32
+#[test]
+fn a_program_that_is_loading_a_library_is_moved_while_it_runs() {
+    let directory = Directory::new("loading");
+    let program = directory.build("loading.c");
+    let running = Running::start(&directory, &mut Command::new(program));
+    running.await_line("reserved");
+    let moved = running.relocate_ahead(&directory, 1, |running| {
+        running.signal("-USR1");
+        running.await_line("loaded");
+    });
+    moved.signal("-USR1");
+    assert_eq!(moved.finish(), "reserved\nloaded\nits data\n");
 }
 
 #[test]

@@ -6,6 +6,8 @@ use std::os::fd::AsRawFd;
 
 use super::memory::Span;
 
+/// Writes to the page's mapping are noted (`PAGE_IS_WPALLOWED`).
+pub const TRACKED: u64 = 1;
 /// The page has been written since it was last protected.
 pub const WRITTEN: u64 = 1 << 1;
 /// It is a file's, or shared memory's.

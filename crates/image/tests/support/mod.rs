@@ -141,8 +141,8 @@ impl Running {
         moved
     }
 
-    /// Moves it into a new world while it runs, but for what it writes last.
-    pub fn relocate_ahead(self, directory: &Directory, rounds: usize) -> Self {
+    /// Moves it into a new world while it runs, but for what it writes last. `meanwhile` comes before the first round.
+    pub fn relocate_ahead(self, directory: &Directory, rounds: usize, meanwhile: impl FnOnce(&Self)) -> Self {
         let held = Held::stop(self.pid).unwrap();
         let early = held.capture();
         let mut tracking = Tracking::begin(held.threads[0], &early).unwrap();
@@ -155,6 +155,7 @@ impl Running {
                 restore.filler().fill(&piece).unwrap();
             }
         };
+        meanwhile(&self);
         for _ in 0..rounds {
             fill(tracking.round().unwrap());
         }
