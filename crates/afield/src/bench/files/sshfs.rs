@@ -10,6 +10,7 @@ use std::io::{self, Read as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -118,28 +119,22 @@ impl Sshfs {
         let log = || File::options().append(true).open(self.place.0.join("log"));
         File::create(self.place.0.join("log"))?;
         let point = self.place.point();
+        // An ssh that sshfs starts is nobody's child, so nobody could wait for its end.
+        let (of_sshfs, of_ssh) = UnixStream::pair()?;
         // If this program is killed, sshfs is told to end, and unmounts.
-        let sshfs = Command::new("setpriv")
-            .args(["--pdeathsig", "TERM", "sshfs", "-f"])
-            .args(["-o", "idmap=user", "-p", &self.address.port().to_string()])
-            .arg("-F")
-            .arg(self.place.0.join("ssh_config"))
-            .arg(format!(
-                "{}@{}:{}",
-                self.user,
-                self.address.ip(),
-                self.shown.display()
-            ))
+        let sshfs = talking_on(of_sshfs.into(), Command::new("setpriv"))?
+            .args(["--pdeathsig", "TERM", "sshfs", "-f", "-o", "passive,idmap=user"])
+            .arg(format!(":{}", self.shown.display()))
             .arg(&point)
-            .stdin(Stdio::null())
-            .stdout(log()?)
             .stderr(log()?)
             .spawn()?;
         let mut mount = Mount {
             point,
             sshfs,
+            client: None,
             server: None,
         };
+        mount.client = Some(self.connect(of_ssh, log()?)?);
         let begin = Instant::now();
         let outside = fs::metadata(&self.place.0)?.dev();
         loop {
@@ -168,10 +163,21 @@ impl Sshfs {
         }
     }
 
+    /// Starts the client that carries what sshfs says.
+    fn connect(&self, socket: UnixStream, log: File) -> io::Result<Child> {
+        talking_on(socket.into(), Command::new("ssh"))?
+            .arg("-F")
+            .arg(self.place.0.join("ssh_config"))
+            .args(["-l", &self.user, "-p", &self.address.port().to_string()])
+            .args(["-s", &self.address.ip().to_string(), "sftp"])
+            .stderr(log)
+            .spawn()
+    }
+
     /// Starts a server for one connection.
     fn serve(&self, socket: TcpStream, log: File) -> Result<Child, SshfsError> {
         socket.set_nodelay(true)?;
-        let mut command = if geteuid().is_root() {
+        let command = if geteuid().is_root() {
             let user = format!("--map-user={}", said("id", &["-u", NOBODY])?);
             // The group stays what it is, for programs that give files to it.
             let group = format!("--map-group={}", getegid().as_raw());
@@ -181,21 +187,25 @@ impl Sshfs {
         } else {
             Command::new(&self.server)
         };
-        let socket = OwnedFd::from(socket);
-        Ok(command
+        Ok(talking_on(socket.into(), command)?
             .args(["-i", "-e", "-f"])
             .arg(self.place.0.join("sshd_config"))
-            .stdin(socket.try_clone()?)
-            .stdout(socket)
             .stderr(log)
             .spawn()?)
     }
+}
+
+/// Gives a program a socket as its standard input and output.
+fn talking_on(socket: OwnedFd, mut command: Command) -> io::Result<Command> {
+    command.stdin(socket.try_clone()?).stdout(socket);
+    Ok(command)
 }
 
 /// The mounted directory, which is unmounted when this is dropped.
 pub struct Mount {
     point: PathBuf,
     sshfs: Child,
+    client: Option<Child>,
     server: Option<Child>,
 }
 
@@ -218,10 +228,8 @@ impl Drop for Mount {
         // Somebody may be in it still.
         let is_unmounted = self.unmount("-u") || self.unmount("-uz");
         end(&mut self.sshfs);
-        // Its connection has gone with sshfs.
-        if let Some(server) = &mut self.server {
-            end(server);
-        }
+        // Their connection has gone with sshfs.
+        self.client.iter_mut().chain(&mut self.server).for_each(end);
         // It may have been mounted only after the first try.
         if !is_unmounted {
             self.unmount("-uz");
