@@ -25,12 +25,39 @@ const CLOSED: Duration = Duration::from_secs(12);
 const END_TIME_MAX_MS: u64 = 5_000;
 const LATE_TIME_MAX_MS: u64 = 40_000;
 
+/// How long it may take until the lock has gone round again, once nothing fails any more.
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Fencing numbers that a node reserves at a time: few, so that it runs out of them often.
+const RESERVED: u64 = 16;
+
 struct Node {
     hub: Hub,
     /// When it gives locks again.
     opens: Option<Time>,
     /// The first fencing number that it has not reserved; this outlasts it.
     tokens: u64,
+}
+
+impl Node {
+    /// Gives the hub new fencing numbers, all higher than `least`.
+    fn reserve_above(&mut self, now: Now, least: u64) {
+        let first = self.tokens.max(least + 1);
+        self.tokens = first + RESERVED;
+        self.hub.add_tokens(now, first..self.tokens);
+    }
+
+    /// As an agent does, it reserves numbers before its hub hears of a higher one than it has.
+    fn hear(&mut self, now: Now, connection: Connection, text: &str) {
+        let line = Line::new(text);
+        if line.verb() == "raise"
+            && let Ok(Some(token)) = line.number("token")
+            && token >= self.hub.tokens_end()
+        {
+            self.reserve_above(now, token);
+        }
+        self.hub.message(now, connection, text, Vec::new());
+    }
 }
 
 /// What a home does.
@@ -130,10 +157,9 @@ impl World {
         }
         let now = self.now();
         for node in &mut self.nodes {
-            if node.opens.is_some_and(|opens| opens <= time) {
+            if node.opens.map_or(node.hub.lacks_tokens(), |opens| opens <= time) {
                 node.opens = None;
-                node.hub.add_tokens(now, node.tokens..node.tokens + (1 << 40));
-                node.tokens += 1 << 40;
+                node.reserve_above(now, 0);
             }
             if node.hub.deadline().is_some_and(|deadline| deadline <= time) {
                 node.hub.advance(now);
@@ -175,11 +201,7 @@ impl World {
         };
         let now = self.now();
         match (end, event) {
-            (1, Event::Message(line)) => {
-                self.nodes[node]
-                    .hub
-                    .message(now, Connection(connection), &line, Vec::new())
-            }
+            (1, Event::Message(line)) => self.nodes[node].hear(now, Connection(connection), &line),
             (1, Event::Ended) => self.nodes[node].hub.close(now, Connection(connection)),
             (_, event) if self.homes[home].connections[node] == Some(connection) => {
                 let Some(agreement) = &mut self.homes[home].agreement else {
@@ -263,6 +285,19 @@ impl World {
         }
     }
 
+    /// Ends all faults, and checks that homes get the lock then. Before, a seed may leave no home a majority.
+    fn recover(&mut self) {
+        let end = self.network.now + RECOVERY_TIME_MAX;
+        self.faults = end;
+        self.network.heal();
+        // One write may be under way already.
+        let wanted = self.register.value + 2;
+        while self.register.value < wanted {
+            assert!(self.network.now < end, "nobody gets the lock");
+            self.step();
+        }
+    }
+
     /// The home ends what it did, and its connections.
     fn finish(&mut self, index: usize, result: Use) {
         let now = self.network.now;
@@ -337,6 +372,7 @@ fn run(seed: u64, steps: u64) -> (u32, u32) {
     for _ in 0..steps {
         world.step();
     }
+    world.recover();
     for index in 0..HOMES {
         if !matches!(world.homes[index].state, State::Idle) {
             world.finish(index, Use::Nothing);
@@ -347,7 +383,6 @@ fn run(seed: u64, steps: u64) -> (u32, u32) {
         WGLChecker::<Counter>::is_linearizable(history),
         "not linearizable"
     );
-    assert!(world.register.value > 0, "nobody ever had the lock");
     (world.refused, world.lost)
 }
 

@@ -35,6 +35,9 @@ const CLIENTS: [Role; 9] = [
 /// How long nothing fails at the end, until everybody has heard of everything.
 const PEACE: Duration = Duration::from_secs(120);
 
+/// Messages that every run is to have kept. A seed may cut both senders off for most of the time: they send the rest in peace.
+const KEPT_MIN: usize = 21;
+
 #[derive(Debug, Default)]
 struct Client {
     connection: Option<u64>,
@@ -162,7 +165,7 @@ impl World {
             self.clients[index].connection = None;
         } else if !self.clients[index].waits {
             match CLIENTS[index] {
-                Role::Sender if !self.is_peaceful => {
+                Role::Sender if !self.is_peaceful || self.kept.len() < KEPT_MIN => {
                     self.sent += 1;
                     let text = format!("send box id={}\n{connection} {}", self.sent, self.sent);
                     self.say(index, text);
@@ -233,14 +236,14 @@ fn run(seed: u64, steps: u64) -> (u32, u32) {
         world.step();
     }
     world.is_peaceful = true;
-    (0..CLIENTS.len()).for_each(|client| world.network.set_cut(client, 0, false));
+    world.network.heal();
     let end = world.network.now + PEACE;
     while world.network.now < end {
         world.step();
     }
     let lost: Vec<_> = world.kept.difference(&world.received).collect();
     assert!(lost.is_empty(), "{lost:?} are lost");
-    assert!(world.kept.len() > 20, "{} were kept", world.kept.len());
+    assert!(world.kept.len() >= KEPT_MIN, "{} were kept", world.kept.len());
     let of_role = |role| (0..CLIENTS.len()).filter(move |index| CLIENTS[*index] == role);
     let services: BTreeSet<_> = of_role(Role::Service)
         .flat_map(|index| world.clients[index].services.clone())

@@ -96,6 +96,12 @@ impl Network {
         };
     }
 
+    /// No way is cut, and no datagram is lost from now on.
+    pub fn heal(&mut self) {
+        self.cut.clear();
+        self.losses = 0;
+    }
+
     /// Connects, if that is possible.
     pub fn connect(&mut self, client: usize, authority: usize) -> Option<u64> {
         if self.cut.contains(&(client, authority)) {
