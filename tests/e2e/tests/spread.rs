@@ -309,21 +309,28 @@ fn a_silent_node_is_given_up() {
     arena.start_node();
     // One that has not begun goes on at home.
     let begun = "until $A ps | grep -v starting | grep -q 'node .* [s]leep 1000$'; do :; done; ";
-    let script =
-        sleep_until_on(&arena, "node") + begun + "echo up; wait -n; echo first $?; kill $(jobs -p); wait";
+    arena.prepare("mkfifo go");
+    let rest = "echo up; wait -n; echo first $?; kill $(jobs -p); wait; echo ended; read x < go";
+    let script = sleep_until_on(&arena, "node") + begun + rest;
     let mut job = spread_script(&arena, "sleep", &script);
     job.arguments[4] = "bash".into();
     job.timeout = BUILD_BOUND;
     let mut job = arena.start(&job);
     job.until_output("up");
     arena.set_cable(false);
-    let outcome = job.wait();
-    let message = outcome.message();
-    assert_eq!(outcome.output(), "up\nfirst 125\n", "{message}");
-    assert!(message.contains("is gone: no contact for 6"), "{message}");
-    // The link goes on when it can.
+    job.until_output("ended");
+    // The link goes on when it can, and only then does the node hear that the programs are to end.
     arena.set_cable(true);
+    let left = arena.watch().until_none(BOUND, |process| process.is_guest());
+    assert!(left.is_empty(), "{} guests are left", left.len());
+    // Not earlier: a job that finds no contact replaces the session, whose guests then stay for the time of grace.
     arena.run(&arena.afield_script("exit 3")).expect_exit(3);
+    arena.prepare("echo > go");
+    let outcome = job.wait();
+    outcome.expect_exit(0);
+    let message = outcome.message();
+    assert_eq!(outcome.output(), "up\nfirst 125\nended\n", "{message}");
+    assert!(message.contains("is gone: no contact for 6"), "{message}");
     arena.expect_clean();
 }
 
