@@ -280,8 +280,9 @@ fn the_planner_is_close_to_one_that_knows_everything() {
     check(100, 4, 3);
 }
 
+/// Ten bursts: in a shorter run, one long job that lands on a slow node decides when all have ended.
 #[test]
 #[ignore = "long run"]
 fn a_thousand_unequal_nodes() {
-    check(1000, 4, 3);
+    check(1000, 10, 20);
 }
