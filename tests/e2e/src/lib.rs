@@ -116,6 +116,20 @@ macro_rules! cases {
     };
 }
 
+/// As [`cases!`], for what needs a node on another machine: `name::tcp` alone.
+#[macro_export]
+macro_rules! far_cases {
+    ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
+        $(#[$attribute])*
+        mod $name {
+            #[allow(unused_imports)]
+            use super::*;
+            fn case() -> $crate::Case { $case }
+            $crate::cases!(@ $name tcp Tcp false);
+        }
+    )* };
+}
+
 /// As [`cases!`], but as an ordinary user where the suite is run by root: `name::tcp_user`, and the rest for the long run.
 #[macro_export]
 macro_rules! user_cases {
@@ -188,4 +202,15 @@ macro_rules! modes {
             }
         }
     };
+}
+
+/// As [`modes!`], for what holds only of a node on another machine.
+#[macro_export]
+macro_rules! far_modes {
+    ($($function:ident in $name:ident;)*) => { $(
+        mod $name {
+            $crate::modes!(@ $function tcp_user Tcp true);
+            $crate::modes!(@ $function tcp Tcp false #[ignore = "long run"]);
+        }
+    )* };
 }

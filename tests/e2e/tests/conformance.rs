@@ -39,13 +39,13 @@ fn fsx(seed: u32) -> Case {
 }
 
 /// What is tried as root, but for what is listed as different: guests mount nothing and make no device nodes, and the C library does not
-/// know the limit on links.
+/// know the limit on links. Without `--stay`, `mount` would go home, and `umount` find the file system still in use by the node.
 fn posix() -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\
                     [settings]\nnaptime = 0.02\nallow_remount = false\n";
-    Case::guest(&format!(
-        "{program} -c settings.toml -p . > all 2>&1; grep -E ' +(ok|FAILED|skipped)$' all | grep -Ev '::(block|char) |^rmdir::ebusy |^link::link_count_max ' | LC_ALL=C sort; \
+    Case::home_bash(&format!(
+        "${{AF/ run / run --stay }} {program} -c settings.toml -p . > all 2>&1; grep -E ' +(ok|FAILED|skipped)$' all | grep -Ev '::(block|char) |^rmdir::ebusy |^link::link_count_max ' | LC_ALL=C sort; \
      grep -A 3 panicked all; rm -rf all"
     ))
     .setup(&format!("printf '{}' > settings.toml", settings.replace('\n', "\\n")))

@@ -1,6 +1,6 @@
 //! Running processes that are moved between two nodes, and do what they do natively.
 
-use afield_e2e::{Case, Random, cases};
+use afield_e2e::{Case, Random, far_cases};
 
 /// `go PID COUNT [--job]` moves a process, or all of its job, to the other node and back, so many times, and then says that it is enough. Natively nothing is moved. With 0 it stays on the other node.
 const GO: &str = r#"
@@ -27,7 +27,7 @@ fn moved(program: &str, count: u32) -> Case {
         .tools(&["python3"])
 }
 
-cases! {
+far_cases! {
     computing: moved(COMPUTING, 1);
     /// What threads say to each other by locks, pipes, counters and sockets of the node's own.
     threads: moved(THREADS, 2);

@@ -15,8 +15,8 @@ user_cases! {
     ownership: Case::program("ownership");
     file_sizes: Case::program("file_sizes");
     roots: Case::program("roots");
-    /// A user who may have no more processes goes on with those that there are.
-    last_process: Case::home_bash("$AF bash -c 'ulimit -u 1; echo one; exec perl -e \"defined fork or print qq{\\$!\\n}; exec qw{/bin/echo two}\"' > out 2>&1; echo $?; cat out").tools(&["perl"]);
+    /// A user who may have no more processes goes on with those that there are. Root has no such limit, and waits for its child.
+    last_process: Case::home_bash("$AF bash -c 'ulimit -u 1; echo one; exec perl -e \"defined fork or print qq{\\$!\\n}; wait; exec qw{/bin/echo two}\"' > out 2>&1; echo $?; cat out").tools(&["perl"]);
 }
 
 cases! {

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, Stdin, modes, need};
+use afield_e2e::{Arena, Job, Mode, Stdin, far_modes, modes, need};
 use serde_json::Value;
 
 modes! {
@@ -14,9 +14,13 @@ modes! {
     served in requests_to_a_server_ask_nobody;
     listed in who_lists_a_directory_asks_about_a_few_files;
     begun in a_job_waits_for_nothing_but_its_start;
+    through in who_reads_a_large_file_asks_for_little_of_it;
+}
+
+// The embedded node gets no prefetch, and each of its reads and writes goes home.
+far_modes! {
     walked in who_goes_through_a_tree_asks_about_a_few_directories;
     printed in who_prints_and_reads_line_by_line_waits_for_nobody;
-    through in who_reads_a_large_file_asks_for_little_of_it;
 }
 
 /// Files in the tree that `git` and `grep` look at.
@@ -46,8 +50,14 @@ const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ("for i in $(seq 20); do echo $i | cat; done", 0, 0, 41),
     // Each child sets its ids to what they are; after that names below `/root` would be asked for each time.
     ("PATH=$HOME/none:$PATH make -sf a.mk", 2, 1, 4),
-    // Of a file, that it is made; of a directory, that it is made, and what it is to be.
-    ("tar xf some.tar --one-top-level=new$n", 16, 108, 1),
+    // Of a file, that it is made; of a directory, that it is made, and what it is to be. (Without these options root
+    // also sets the owner and the mode of each file.)
+    (
+        "tar xf some.tar --no-same-owner --no-same-permissions --one-top-level=new$n",
+        16,
+        108,
+        1,
+    ),
 ];
 
 /// How often it may read: what it has written, and what the node's kernel has given up since, as it does whenever it likes (on virtual
@@ -275,11 +285,8 @@ const LINES: usize = 2000;
 /// How often a shell may wait for home to read and write them, of some 13,000 times: until home has seen that it does, and that nobody else reads them.
 const WAITS_MAX: u64 = 5000;
 
-/// Pipes and files that a job has from home. (On home's machine each read and write goes there: there is no way to save.)
+/// Pipes and files that a job has from home.
 fn printed(mode: Mode) {
-    if mode.place != Place::Tcp {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
