@@ -3,16 +3,22 @@
 use std::fs;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
 
 use afield_home::agent::client::{self, Process};
 use afield_home::agent::moving::Progress;
 use afield_home::place::Place;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::links::{bytes, span};
 use super::{output, run};
 use crate::cli::Move;
 use crate::config::{Options, Settings, Target};
 use crate::failure::Failure;
+
+/// Longest wait for the end of processes whose move has failed: a guest ends on its node some time before its deputy does.
+const END_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Moves a process, or several, to where the configuration says.
 pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<u8, Failure> {
@@ -34,19 +40,23 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
             pids
         }
     };
-    let mut left = Vec::new();
+    let mut failed = Vec::new();
     for (index, &pid) in pids.iter().enumerate() {
         // Those that share memory move together.
         if index > 0 && is_there(&client::ps(&runtime)?, pid, node) {
             continue;
         }
-        if let Err(why) = move_one(settings, pid, place.clone())
-            // Of several, some end meanwhile.
-            && (index == 0 || !has_ended(pid))
-        {
-            left.push(why.message);
+        if let Err(why) = move_one(settings, pid, place.clone()) {
+            failed.push((index, pid, why.message));
         }
     }
+    // Of several, some end meanwhile.
+    let deadline = Instant::now() + END_TIME_MAX;
+    let left: Vec<_> = failed
+        .into_iter()
+        .filter(|&(index, pid, _)| index == 0 || !ends_by(pid, deadline))
+        .map(|(.., message)| message)
+        .collect();
     match left.len() {
         0 => Ok(0),
         _ => Err(Failure::own(left.join("\nafield: "))),
@@ -56,6 +66,18 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
 /// Whether a process is no more, or only waits to be reaped.
 fn has_ended(pid: u32) -> bool {
     stat_field(pid, 3).is_none_or(|state| ["Z", "X"].contains(&state.as_str()))
+}
+
+/// Waits for the end of a process until the deadline, and says whether it has ended.
+fn ends_by(pid: u32, deadline: Instant) -> bool {
+    if let Some(process) = Pid::from_raw(pid as i32)
+        && let Ok(pidfd) = pidfd_open(process, PidfdFlags::empty())
+        && let Ok(time) = Timespec::try_from(deadline.saturating_duration_since(Instant::now()))
+    {
+        // However the wait ends, `/proc` has the answer.
+        let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&time));
+    }
+    has_ended(pid)
 }
 
 /// Whether a process is on this node, or at home if there is none: then it is not afield.
@@ -170,5 +192,13 @@ mod tests {
         assert_eq!(parent_of(pid), Some(std::os::unix::process::parent_id()));
         assert!(!has_ended(pid));
         assert!(has_ended(u32::MAX));
+    }
+
+    #[test]
+    fn the_end_of_a_process_is_waited_for() {
+        let mut child = std::process::Command::new("sleep").arg("0.1").spawn().unwrap();
+        assert!(ends_by(child.id(), Instant::now() + Duration::from_secs(60)));
+        child.wait().unwrap();
+        assert!(!ends_by(std::process::id(), Instant::now()));
     }
 }
