@@ -139,6 +139,8 @@ struct Known {
     deputies: HashMap<u32, Weak<DeputyEntry>>,
     /// Where something may have happened; true if the kernel says so.
     news: HashMap<u64, bool>,
+    /// Inherited ones that have ended here, each with the last request about it. They count as flows until the node is told.
+    withdrawn: Vec<(u64, u64)>,
     /// Those where what had to wait may go on.
     free: VecDeque<u64>,
     /// Ends of guests that wait until what they have written is there.
@@ -394,7 +396,12 @@ impl Streams {
             // Somebody else at home may have it.
             let _ = epoll::delete(&self.epoll, &flow.file);
             flow.close();
-            self.flows.fetch_sub(1, Ordering::AcqRel);
+            if entry.inherited {
+                // The node may still have it open when a guest moves there with it. That guest must not use room that nobody here keeps.
+                known.withdrawn.push((handle, entry.after));
+            } else {
+                self.flows.fetch_sub(1, Ordering::AcqRel);
+            }
         }
         self.entries.store(known.entries.len(), Ordering::Release);
     }
@@ -672,6 +679,10 @@ impl Streams {
         }
         let mut known = lock(&self.known);
         let known = &mut *known;
+        for (handle, after) in known.withdrawn.drain(..) {
+            streams::encode(payload, unknown(handle, after), &[]);
+            self.flows.fetch_sub(1, Ordering::AcqRel);
+        }
         self.look(known);
         let mut notes = Notes {
             payload,

@@ -195,3 +195,16 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
     (&reader).read_to_string(&mut rest).unwrap();
     assert_eq!(rest, "second");
 }
+
+#[test]
+fn a_guest_that_moves_back_finds_no_room_left_from_before() {
+    let streams = Streams::new(None).unwrap();
+    let _ends = output(&streams);
+    assert_eq!(only(&told(&streams)).head.flags.get(), WHOLE | OUTPUT);
+    streams.left(PID);
+    streams.inherited(PID, HANDLE);
+    let head = only(&told(&streams)).head;
+    assert_eq!((head.flags.get(), head.after.get()), (UNKNOWN, 1));
+    assert_eq!(told(&streams), []);
+    assert_eq!(streams.flows.load(Ordering::Acquire), 0);
+}
