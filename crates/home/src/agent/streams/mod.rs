@@ -55,7 +55,7 @@ use afield_link::fd_channel::FdChannel;
 use afield_link::piggyback::{News as Going, Piggyback};
 use afield_link::streams::{self, News};
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use self::flow::{Flow, Guests, Notes, TooMuch, unknown};
 use self::input::Input;
@@ -106,6 +106,8 @@ struct Entry {
     own: bool,
     /// A job has it from home, and it is no connection.
     inherited: bool,
+    /// A guest has moved away with it.
+    taken_along: bool,
     moves: u32,
     /// What has been asked about it and not been answered.
     asked: u32,
@@ -139,7 +141,7 @@ struct Known {
     deputies: HashMap<u32, Weak<DeputyEntry>>,
     /// Where something may have happened; true if the kernel says so.
     news: HashMap<u64, bool>,
-    /// Inherited ones that have ended here, each with the last request about it. They count as flows until the node is told.
+    /// Those that have ended here and may come back, each with the last request about it. They count as flows until the node is told.
     withdrawn: Vec<(u64, u64)>,
     /// Those where what had to wait may go on.
     free: VecDeque<u64>,
@@ -396,7 +398,7 @@ impl Streams {
             // Somebody else at home may have it.
             let _ = epoll::delete(&self.epoll, &flow.file);
             flow.close();
-            if entry.inherited {
+            if entry.inherited || entry.taken_along {
                 // The node may still have it open when a guest moves there with it. That guest must not use room that nobody here keeps.
                 known.withdrawn.push((handle, entry.after));
             } else {
@@ -528,6 +530,7 @@ impl Streams {
             if !entry.holders.contains(&Holder::Guest(pid)) {
                 continue;
             }
+            entry.taken_along = true;
             if entry.inherited {
                 inherited.push(handle);
             }
@@ -591,8 +594,9 @@ impl Streams {
     /// # Errors
     /// There cannot have been room.
     pub fn append(&self, handle: u64, writer: Option<u32>, data: &[u8]) -> Result<bool, TooMuch> {
-        let mut result = Ok(());
+        let (mut result, mut is_taken) = (Ok(()), false);
         let tells = self.with_flow(handle, |flow| {
+            is_taken = true;
             let tells = flow.append(data).unwrap_or_else(|error| {
                 result = Err(error);
                 false
@@ -602,6 +606,15 @@ impl Streams {
             }
             tells
         });
+        // Writes of a guest that home has killed may still arrive, so this must not end the session.
+        if let (false, Some(pid)) = (is_taken, writer) {
+            warn!(
+                pid,
+                handle,
+                bytes = data.len(),
+                "a write is lost: home keeps no room for it"
+            );
+        }
         result.map(|()| tells)
     }
 
@@ -849,7 +862,7 @@ impl Session {
             _ => None,
         });
         let (Some(handle), Some(file)) = (handle, file) else {
-            tracing::warn!(pid = deputy.pid, id, "a deputy shares what was not asked for");
+            warn!(pid = deputy.pid, id, "a deputy shares what was not asked for");
             return Ok(());
         };
         self.answered(id);

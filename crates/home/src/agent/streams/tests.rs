@@ -182,6 +182,25 @@ fn much_is_told_in_parts() {
 }
 
 #[test]
+fn room_is_withdrawn_only_from_a_connection_that_has_moved_away() {
+    for moves in [false, true] {
+        let (guest, _peer) = pair();
+        let streams = Streams::new(None).unwrap();
+        begin(&streams, &guest);
+        assert_ne!(only(&told(&streams)).head.limit.get(), 0);
+        if moves {
+            streams.leaves(PID);
+        }
+        streams.left(PID);
+        match moves {
+            true => assert_eq!(only(&told(&streams)).head.flags.get(), streams::UNKNOWN),
+            false => assert_eq!(told(&streams), []),
+        }
+        assert_eq!(streams.flows.load(Ordering::Acquire), 0);
+    }
+}
+
+#[test]
 fn what_is_written_arrives_and_counts() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
