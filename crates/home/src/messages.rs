@@ -227,6 +227,8 @@ pub struct Used {
     pub home_calls: u64,
     /// Bytes exchanged with home.
     pub home_bytes: u64,
+    /// One of its descendants has executed a program.
+    pub executes: bool,
 }
 
 /// Agent to deputy. The frame's `id` is zero unless said otherwise.

@@ -359,7 +359,7 @@ impl Planner {
         self.home.taken += share;
     }
 
-    /// A program at home executes another one.
+    /// A program executes another one.
     pub fn executes(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0)
             && !std::mem::replace(&mut followed.executes, true)

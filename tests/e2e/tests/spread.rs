@@ -33,6 +33,7 @@ cases! {
 
 modes! {
     over_three_nodes in compilers_on_three_nodes;
+    build_tool_on_a_node in a_build_tool_is_recognized_on_a_node;
     node_killed in a_killed_node_is_named;
     interrupted in a_key_ends_all;
     cmake in a_project_with_cmake_and_ninja;
@@ -71,6 +72,29 @@ fn over_three_nodes(mode: Mode) {
             break;
         }
         assert!(Instant::now() < until, "{message}");
+    }
+    arena.expect_clean();
+}
+
+/// A busy home sends an unknown build tool to a node, as `go` does here. Home must learn there that it executes others; a fork alone does not count.
+fn build_tool_on_a_node(mode: Mode) {
+    if mode.place != Place::Tcp || !need("build_tool_on_a_node", "make") {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena.prepare("printf 'all:\\n\\t@/bin/true\\n' > Makefile");
+    let script = sleep_until_on(&arena, "node")
+        + "kill $(jobs -p); wait; make; cp /bin/sh forker; ./forker -c '(:); :'; true";
+    let mut job = spread_script(&arena, "sleep,make,forker", &script);
+    job.arguments[4] = "bash".into();
+    arena.run(&job).expect_exit(0);
+    let known = arena.run(&arena.afield(&["explain", "--json"]));
+    let known: Vec<serde_json::Value> = serde_json::from_slice(&known.stdout).unwrap();
+    for (name, executes) in [("make", true), ("forker", false)] {
+        let program = known.iter().find(|program| program["program"] == name).unwrap();
+        assert!(program["home_calls"].is_number(), "it ran at home: {program}");
+        assert_eq!(program["executes_others"], executes, "{program}");
     }
     arena.expect_clean();
 }

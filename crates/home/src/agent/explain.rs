@@ -1,6 +1,7 @@
 //! What a job has waited for: for `afield explain`.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
@@ -26,6 +27,8 @@ pub struct Job {
     pub supervisor: Option<Arc<Supervisor>>,
     started_ms: u64,
     left: Mutex<Left>,
+    /// A process other than the first one has executed a program.
+    executes: AtomicBool,
     /// The thread that looks what the job does on its node.
     follower: OnceLock<Thread>,
 }
@@ -52,6 +55,7 @@ impl Job {
             supervisor,
             started_ms: now_ms(),
             left: Mutex::default(),
+            executes: AtomicBool::new(false),
             follower: OnceLock::new(),
         })
     }
@@ -59,6 +63,16 @@ impl Job {
     /// This thread follows the job from now on. It is woken when the first process ends.
     pub(super) fn follow(&self) {
         let _ = self.follower.set(std::thread::current());
+    }
+
+    /// One of its processes has executed a program on a node.
+    pub(super) fn executed(&self, pid: u32) {
+        self.executes.fetch_or(pid != self.pid, Ordering::Relaxed);
+    }
+
+    /// Whether the job executes other programs, as build tools do.
+    pub(super) fn executes(&self) -> bool {
+        self.executes.load(Ordering::Relaxed)
     }
 
     /// One of its processes has used this, and is about to end.

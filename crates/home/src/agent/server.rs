@@ -65,6 +65,7 @@ impl Home for Server<'_> {
         let Some(deputy) = self.session.deputy(pid) else {
             return Ok(());
         };
+        deputy.job_record.executed(pid);
         let no_root = {
             let mut status = lock(&deputy.status);
             status.command = words_of(&arguments);

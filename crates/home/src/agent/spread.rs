@@ -77,6 +77,7 @@ impl Supervisor {
             memory_bytes: usage.resident_kib_max << 10,
             home_calls: home.trips,
             home_bytes: home.bytes,
+            executes: deputy.job_record.executes(),
         };
         // It has ended, or will learn the less.
         let _ = self.tell(&ToSupervisor::Used(used));

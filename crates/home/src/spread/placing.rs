@@ -218,6 +218,10 @@ impl Placing {
         match used {
             None => self.planner.forgotten(ticket),
             Some(used) => {
+                // Otherwise a busy home would send a build tool away each time, and its whole build with it.
+                if used.executes {
+                    self.planner.executes(ticket);
+                }
                 let run = Use {
                     cpu: used.cpu,
                     memory: used.memory_bytes,
