@@ -279,6 +279,9 @@ impl Supervisor {
         while !self.traced.is_empty() && Instant::now() < deadline {
             self.turn()?;
         }
+        // The job's end may be seen before that of its last programs, which are worth learning from, too.
+        let _ = self.take_events();
+        self.finish_young();
         if self.spread.verbose {
             self.sum_up();
         }
@@ -428,9 +431,7 @@ impl Supervisor {
             self.came_back(process, call);
             return;
         }
-        for ended in self.running.ended_young() {
-            self.finish(ended);
-        }
+        self.finish_young();
         let before = self.finish(process);
         self.programs += 1;
         if !self.running.has_room() {
@@ -505,6 +506,13 @@ impl Supervisor {
 
     fn say(&self, text: &str) {
         let _ = rustix::io::write(rustix::stdio::stderr(), format!("afield: {text}\n").as_bytes());
+    }
+
+    /// Programs that ended before the first look at them cause no event.
+    fn finish_young(&mut self) {
+        for ended in self.running.ended_young() {
+            self.finish(ended);
+        }
     }
 
     /// A program has ended, or executes another one. Gives the CPU time that its process has had.
