@@ -78,21 +78,29 @@ fn over_three_nodes(mode: Mode) {
 
 /// A busy home sends an unknown build tool to a node, as `go` does here. Home must learn there that it executes others; a fork alone does not count.
 fn build_tool_on_a_node(mode: Mode) {
-    if mode.place != Place::Tcp || !need("build_tool_on_a_node", "make") {
+    // `go` holds only while the node has room. So copies wait at a gate until one is there, and only that one passes.
+    const SCRIPT: &str = r#"
+on_node() {
+  cp /bin/sh $1
+  until p=$($A ps | awk "/ node +running .* [.]\/$1 -c/ { print \$1; exit }"); [ "$p" ]; do ./$1 -c "read x < gate; $2; :" & done
+  for other in $(jobs -p); do [ $other = $p ] || { kill -9 $other; wait $other; }; done
+  echo > gate; wait $p
+}
+mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
+    if mode.place != Place::Tcp || !need("build_tool_on_a_node", "awk") {
         return;
     }
     let mut arena = Arena::new(mode);
     arena.start_node();
-    arena.prepare("printf 'all:\\n\\t@/bin/true\\n' > Makefile");
-    let script = sleep_until_on(&arena, "node")
-        + "kill $(jobs -p); wait; make; cp /bin/sh forker; ./forker -c '(:); :'; true";
-    let mut job = spread_script(&arena, "sleep,make,forker", &script);
+    let script = format!("A={}{SCRIPT}", arena.bin().join("afield").display());
+    let mut job = spread_script(&arena, "builder,forker", &script);
     job.arguments[4] = "bash".into();
     arena.run(&job).expect_exit(0);
     let known = arena.run(&arena.afield(&["explain", "--json"]));
     let known: Vec<serde_json::Value> = serde_json::from_slice(&known.stdout).unwrap();
-    for (name, executes) in [("make", true), ("forker", false)] {
-        let program = known.iter().find(|program| program["program"] == name).unwrap();
+    for (name, executes) in [("builder", true), ("forker", false)] {
+        let program = known.iter().find(|program| program["program"] == name);
+        let program = program.unwrap_or_else(|| panic!("{name} is not among {known:?}"));
         assert!(program["home_calls"].is_number(), "it ran at home: {program}");
         assert_eq!(program["executes_others"], executes, "{program}");
     }
