@@ -180,12 +180,13 @@ fn leak(mode: Mode) {
         let mut job = arena.start(&arena.afield_script(&script));
         job.until_output("ready");
         let pid = job.pid();
-        let count = sockets_of(&Process::read(pid).expect("a deputy"));
-        assert!(
-            count >= COUNT,
-            "round {round}: {count}, and now {:?}",
-            Process::read(pid).as_ref().map(sockets_of)
-        );
+        // The deputy moves its descriptors to the guest's numbers once, and a listing misses those that move meanwhile.
+        let until = Instant::now() + BOUND;
+        while let count = sockets_of(&Process::read(pid).expect("a deputy"))
+            && count < COUNT
+        {
+            assert!(Instant::now() < until, "round {round}: {count}");
+        }
         let is_half = |process: &Process| process.pid == pid || process.is_guest();
         let half = arena
             .watch()
