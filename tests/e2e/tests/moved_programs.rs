@@ -20,7 +20,8 @@ if rest:
         if moved.returncode:
             # One that ends does so within a moment.
             try: has_ended = select.select([os.pidfd_open(int(pid))], [], [], 5)[0]
-            except ProcessLookupError: has_ended = True
+            # Newer kernels say ENOENT of a process that is being reaped.
+            except (ProcessLookupError, FileNotFoundError): has_ended = True
             if not has_ended: print('to', here + ':', moved.stderr)
             break
 open('enough', 'w').close()
@@ -350,7 +351,8 @@ def chosen(tests):
         if isinstance(test, unittest.TestSuite): yield from chosen(test)
         # Not every kernel has a hypervisor to talk to, and then they wait for ever. A directory of /proc is no process descriptor afield.
         # Others have races of their own: two threads report that a kernel has no UDP-Lite; one thread closes the socket whose address the other asks for.
-        elif not any(name in test.id() for name in ('VSOCK', 'pidfd_send', 'UDPLITE', 'testSourceAddress')): yield test
+        # One allows five seconds for 8000 sends, each of which is a round trip once both ends are home's.
+        elif not any(name in test.id() for name in ('VSOCK', 'pidfd_send', 'UDPLITE', 'testSourceAddress', 'testSendmsgDontWait')): yield test
 unittest.TestSuite(chosen(unittest.defaultTestLoader.loadTestsFromName('test.test_' + sys.argv[1]))).run(Results())";
 
 /// One process runs them, and makes hundreds of others.
