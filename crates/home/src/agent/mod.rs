@@ -47,6 +47,7 @@ mod session;
 mod shared;
 mod spares;
 mod spread;
+mod stand_ins;
 mod streams;
 mod switchboard;
 #[cfg(test)]

@@ -322,6 +322,7 @@ impl Passage {
             false => Failure::Refused(refusal),
         })?;
         from.end_spares(&self.deputy).map_err(|error| error.to_string())?;
+        from.stand_ins.check(pid)?;
         match guest.spawn.pid == pid {
             true => Ok(guest),
             false => Err(format!("node {} speaks of another process", from.name).into()),

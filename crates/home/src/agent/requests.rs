@@ -302,7 +302,10 @@ impl Session {
         let mut passing = Passing::On;
         if let Some(op) = op.filter(|_| answered) {
             let gift = match op {
-                HandleOp::Send => self.streams.pass_gift(frame.id, &frame.payload, data)?,
+                HandleOp::Send => {
+                    self.stand_ins.note(data)?;
+                    self.streams.pass_gift(frame.id, &frame.payload, data)?
+                }
                 _ => None,
             };
             let pass = || self.streams.pass_operation(op, header, frame.id, &frame.payload);

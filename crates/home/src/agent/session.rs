@@ -39,6 +39,7 @@ use super::nodes::Connection;
 use super::record_locks::Waiting;
 use super::shared::SharedObjects;
 use super::spares::Spares;
+use super::stand_ins::StandIns;
 use super::streams::{Streams, Teller};
 use super::trips::Operation;
 use super::unlocks::Unlocks;
@@ -213,6 +214,7 @@ pub struct Session {
     pub(super) shared: SharedObjects,
     /// Connections that guests use without asking.
     pub(super) streams: Arc<Streams>,
+    pub(super) stand_ins: StandIns,
     /// What the node keeps of answers about processes.
     pub(super) facts: Arc<Facts>,
     /// Files of programs that guests execute.
@@ -354,6 +356,7 @@ impl Session {
             memory: Memories::default(),
             shared: SharedObjects::default(),
             streams,
+            stand_ins: StandIns::default(),
             facts,
             exiting: Exiting::default(),
             spares: Spares::default(),
