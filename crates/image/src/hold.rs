@@ -53,8 +53,8 @@ impl Held {
                 // With options already, what it makes before it stops would be traced as well.
                 match ptrace::seize(tid, 0) {
                     Ok(()) => {}
-                    // A thread that has just ended.
-                    Err(error) if error.raw_os_error() == Some(libc::ESRCH) && tid != pid => continue,
+                    // The kernel says `EPERM` of a thread that has just ended, and `ESRCH` only when it is gone.
+                    Err(_) if tid != pid && is_vanishing(tid) => continue,
                     Err(_) => return Err(why_not(pid).into()),
                 }
                 let inner = procfs::status(tid)?.inner_id;
@@ -98,6 +98,14 @@ impl Held {
             // Who has ended needs nothing.
             let _ = ptrace::detach(thread.outer, 0);
         }
+    }
+}
+
+/// Whether a thread has ended, and no tracer keeps it as a zombie.
+fn is_vanishing(tid: i32) -> bool {
+    match procfs::status(tid) {
+        Ok(status) => status.has_ended && status.tracer == 0,
+        Err(_) => fs::exists(format!("/proc/{tid}")).is_ok_and(|exists| !exists),
     }
 }
 

@@ -16,6 +16,8 @@ fn malformed() -> io::Error {
 pub struct Status {
     /// Who traces it, 0 for nobody.
     pub tracer: i32,
+    /// It is a zombie, or about to vanish.
+    pub has_ended: bool,
     /// The thread's id in its innermost pid namespace.
     pub inner_id: u32,
     /// Ignored signals; bit `n - 1` for signal `n`.
@@ -36,6 +38,7 @@ pub fn status(tid: i32) -> Result<Status, Error> {
         };
         let set = || u64::from_str_radix(value.trim(), 16).unwrap_or_default();
         match name {
+            "State" => status.has_ended = value.trim().starts_with(['Z', 'X']),
             "TracerPid" => status.tracer = value.trim().parse().unwrap_or_default(),
             "NSpid" => {
                 let inner = value.split_ascii_whitespace().last();
