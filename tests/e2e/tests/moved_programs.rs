@@ -120,6 +120,58 @@ fn polling() {
     moved("polling", "python3", script, &[("polling.py", POLLING)], (8, 300));
 }
 
+/// One thread passes files that it has just written to another one, which reads them.
+const PASSING: &str = r"
+import socket, tempfile
+wrong = []
+listener = socket.socket(socket.AF_UNIX); listener.bind('name'); listener.listen()
+while goes_on():
+    a = socket.socket(socket.AF_UNIX); a.connect('name'); b = listener.accept()[0]; made = []
+    def send():
+        for n in range(4):
+            made.append(tempfile.mkstemp(dir='.')); os.write(made[-1][0], b'%d' % n)
+        socket.send_fds(a, [b'x'], [file for file, _ in made])
+    thread = threading.Thread(target=send); thread.start()
+    for n, file in enumerate(socket.recv_fds(b, 1, 4)[1]):
+        os.lseek(file, 0, os.SEEK_SET); got = os.read(file, 9)
+        if got != b'%d' % n: wrong.append((n, got, os.lseek(file, 0, os.SEEK_CUR), os.fstat(file).st_size, os.pread(file, 9, 0), os.pread(made[n][0], 9, 0)))
+        os.close(file)
+    thread.join(); a.close(); b.close()
+    for file, name in made: os.close(file); os.unlink(name)
+os.unlink('name'); print('wrong:', wrong)";
+
+#[test]
+fn passing() {
+    let script = "$AF python3 passing.py & p=$!; wander; wait $p; echo $?";
+    moved("passing", "python3", script, &[("passing.py", PASSING)], (8, 300));
+}
+
+/// Passes a file to itself, and receives it only when it is told to.
+const UNRECEIVED: &str = r"
+import socket
+listener = socket.socket(socket.AF_UNIX); listener.bind('name'); listener.listen()
+a = socket.socket(socket.AF_UNIX); a.connect('name'); b = listener.accept()[0]
+socket.send_fds(a, [b'x'], [os.open('data', os.O_RDONLY)])
+def meet(): open('gate', 'w').close(); open('gate2').read()
+meet(); file = socket.recv_fds(b, 1, 1)[1][0]
+meet(); print(os.read(file, 9))";
+
+/// The node keeps a descriptor that is on its way to a guest, so a move has to wait until that is received.
+#[test]
+fn unreceived() {
+    let script = "echo text > data; mkfifo gate gate2; $AF python3 unreceived.py & p=$!
+        : < gate; ${AF:+timeout 1 ${AF%% run*} move $p node2} > noise 2>&1; : > gate2
+        : < gate; ${AF:+${AF%% run*} move $p home} > noise; echo $?; : > gate2
+        wait $p; echo $?; rm name noise gate gate2";
+    moved(
+        "unreceived",
+        "python3",
+        script,
+        &[("unreceived.py", UNRECEIVED)],
+        (0, 0),
+    );
+}
+
 /// A master and its workers, which share memory and go together.
 #[test]
 fn nginx() {
