@@ -467,10 +467,11 @@ def call():
     s.send(b"p")
     pid = s.recv(100).decode()
     what = ["ss", "-Htnp", f"sport = {s.getpeername()[1]} and dport = {s.getsockname()[1]}"]
-    users = "pid=pid="
-    # A descriptor that gets the guest's number is there twice for a moment.
-    while users.count("pid=") > 1: users = subprocess.run(what, stdout=-1, text=True).stdout.split("users:")[1]
-    print(re.sub("fd=[0-9]+", "fd", users.replace(pid, "PID").strip()))
+    # The deputy gives the socket the guest's number at any time. `ss` can miss it then, and a call that
+    # waits keeps the former descriptor until it returns. So processes count, not descriptors.
+    users = set()
+    while len(users) != 1: users = set(re.findall('"(.*?)",pid=([0-9]+)', subprocess.check_output(what, text=True)))
+    print([(name, user == pid) for name, user in users])
     ask(9)
     all = bytes(i * 7 + (i >> 9) & 255 for i in range(3 << 20))
     s.sendall(all)
