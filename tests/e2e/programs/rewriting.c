@@ -54,6 +54,7 @@ static void *work(void *data) {
         case 2: { // It grows or shrinks, and moves if it has to.
             int pages = 1 + number(me) % PAGES_MAX;
             area->start = mremap(area->start, (size_t)area->pages * PAGE, (size_t)pages * PAGE, MREMAP_MAYMOVE);
+            if (area->start == MAP_FAILED) printf("mremap: %m\n"), _exit(1);
             for (int gone = pages; gone < area->pages; gone++) area->holds[gone] = 0;
             area->pages = pages;
             break;

@@ -31,13 +31,16 @@ const ADVICE: [(u32, i32); 8] = [
     (flags::RANDOM, libc::MADV_RANDOM),
 ];
 
-/// Whether a mapping's pages have to be written although its program may not.
+/// Whether a mapping is writable while pages arrive, although its program may not write it.
 fn opens_for_pages(image: &Image, mapping: &Mapping) -> bool {
-    let is_memory = match mapping.content {
+    let opens_without_pages = match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
+        // `mprotect` has split it from writable memory. If its neighbours got their pages as separate mappings, the kernel
+        // would never join them again, and `mremap` of the whole would fail with `EFAULT`.
+        Content::Anonymous { .. } => mapping.flags & flags::ACCOUNTED != 0,
         _ => false,
     };
-    mapping.protection & libc::PROT_WRITE as u32 == 0 && (mapping.written || is_memory)
+    mapping.protection & libc::PROT_WRITE as u32 == 0 && (mapping.written || opens_without_pages)
 }
 
 /// A mapping's protection while it gets its pages.

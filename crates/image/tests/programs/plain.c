@@ -48,6 +48,10 @@ int main(int count, char **arguments) {
     char *hidden = mmap(0, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     strcpy(hidden, "hidden");
     mprotect(hidden, 8192, PROT_NONE);
+    // An untouched page splits a mapping for the time of the move. Afterwards `mremap` needs it in one piece.
+    char *split = mmap(0, 3 * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    split[0] = split[2 * 4096] = 1;
+    mprotect(split + 4096, 4096, PROT_READ);
 
     stack_t stack = {.ss_sp = alternate, .ss_size = sizeof alternate};
     sigaltstack(&stack, 0);
@@ -88,6 +92,8 @@ int main(int count, char **arguments) {
     raise(SIGPIPE);
     strcpy(one + 8192, "seen again");
     mprotect(hidden, 8192, PROT_READ);
+    mprotect(split + 4096, 4096, PROT_READ | PROT_WRITE);
+    if (mremap(split, 3 * 4096, 8 * 4096, MREMAP_MAYMOVE) == MAP_FAILED) printf("mremap: %m\n");
     char program[4096] = "";
     readlink("/proc/self/exe", program, sizeof program - 1);
     memset(name, 0, sizeof name);
