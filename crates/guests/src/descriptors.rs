@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::mem::MaybeUninit;
+use std::time::{Duration, Instant};
 
 /// Name of the hidden directory in the world's root that holds home objects. Only init can look it up.
 pub const HIDDEN_DIRECTORY: &str = ".afield";
@@ -154,24 +155,40 @@ pub struct CurrentCall {
     pub arguments: [u64; 6],
 }
 
-/// How often a thread is looked at that is about to fall asleep.
-const LOOKS_MAX: usize = 100;
+/// How often a thread that is about to fall asleep is looked at without a pause, and the pause after that.
+const QUICK_LOOKS: usize = 100;
+const LOOK_PAUSE: Duration = Duration::from_micros(200);
+
+/// Longest wait for that. Only the sender of an asynchronous request (`io_submit`) may never fall asleep.
+const FALLING_ASLEEP_MAX: Duration = Duration::from_secs(5);
 
 /// The system call in which a thread waits for an answer of the caller's; `None` if it waits outside of one (a page fault).
 pub fn current_call(tid: i32) -> Option<CurrentCall> {
-    // Its request may be here before it has fallen asleep.
-    let looks = std::iter::repeat_with(|| call_now(tid)).take(LOOKS_MAX);
-    looks
-        .inspect(|call| {
-            if *call == Call::Runs {
-                std::thread::yield_now();
-            }
-        })
-        .find_map(|call| match call {
-            Call::Runs => None,
-            Call::Waits(call) => Some(call),
-        })
-        .flatten()
+    match when_asleep(|| call_now(tid)) {
+        Call::Waits(call) => call,
+        Call::Runs => {
+            tracing::warn!(
+                tid,
+                "a thread does not wait for its request, so its system call is unknown"
+            );
+            None
+        }
+    }
+}
+
+/// A thread's request may be here before it has fallen asleep, and it may lose its CPU in between for many time slices.
+/// To guess then would take a `chdir` for an `access`, or a `read` for a `pread`.
+fn when_asleep(mut look: impl FnMut() -> Call) -> Call {
+    let begun = Instant::now();
+    let mut looks = 0;
+    loop {
+        looks += 1;
+        match look() {
+            Call::Runs if looks < QUICK_LOOKS => std::thread::yield_now(),
+            Call::Runs if begun.elapsed() < FALLING_ASLEEP_MAX => std::thread::sleep(LOOK_PAUSE),
+            call => return call,
+        }
+    }
 }
 
 /// What a thread is doing.
@@ -215,5 +232,15 @@ mod tests {
         assert!(!have_come());
         crate::sys::sockets::send_with(&to, b"d", to.as_fd()).unwrap();
         assert!(have_come());
+    }
+
+    #[test]
+    fn a_thread_that_falls_asleep_late_is_awaited() {
+        let asleep = Call::Waits(Some(CurrentCall {
+            number: libc::SYS_chdir as u64,
+            arguments: [0; 6],
+        }));
+        let mut runs = std::iter::repeat_n(Call::Runs, QUICK_LOOKS + 10);
+        assert_eq!(when_asleep(|| runs.next().unwrap_or(asleep)), asleep);
     }
 }
