@@ -582,13 +582,13 @@ impl Pair {
     }
 }
 
-/// Turns functions of a [`Mode`] into tests: over TCP, and embedded for the long run.
+/// Turns functions of a [`Mode`] into tests: over TCP, and embedded for the long run. Attributes are for the test over TCP.
 #[macro_export]
 macro_rules! sessions {
-    ($($name:ident;)*) => { $(
+    ($($(#[$attribute:meta])* $name:ident;)*) => { $(
         mod $name {
             $crate::sessions!(@ $name embedded Embedded false #[ignore = "long run"]);
-            $crate::sessions!(@ $name tcp Tcp false);
+            $crate::sessions!(@ $name tcp Tcp false $(#[$attribute])*);
             $crate::sessions!(@ $name embedded_user Embedded true #[ignore = "long run"]);
         }
     )* };

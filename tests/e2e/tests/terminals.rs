@@ -26,6 +26,8 @@ sessions! {
     hung_up;
     hung_up_raw;
     tmux;
+    // It reads `/proc` for every thread of the machine, so its time depends on the tests that run beside it.
+    #[ignore = "long run"]
     htop;
     threads;
 }
