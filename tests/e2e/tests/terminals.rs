@@ -695,6 +695,8 @@ fn tmux(mode: Mode) {
     pair.keys("\x02p");
     pair.until("0:env*");
     pair.until("inside 1");
+    // tmux resizes a pane with a delay, and a shell at its prompt would then redraw its line: this one is busy throughout.
+    pair.line("sh sized '14 60'", "sized 8");
     // Two panes.
     pair.keys("\x02\"");
     pair.until("──");
@@ -704,8 +706,6 @@ fn tmux(mode: Mode) {
     pair.until("^C\n$");
     pair.line("exit", "inside 1");
     pair.until_that("one pane", |terminal| !terminal.text().contains("──"));
-    // (It tells what runs in it a little later: a shell at its prompt would show a line again that is typed just then.)
-    pair.line("sh sized '14 60'", "sized 8");
     pair.resize(15, 60);
     pair.until("resized 5\n$");
     pair.until_that("a status line", |terminal| {
