@@ -223,13 +223,11 @@ static void interrupted(void) {
     setitimer(ITIMER_REAL, &timer, NULL);
     lock = range(F_WRLCK, 0, 1);
     CALL(fcntl(fd, F_SETLKW, &lock));
-    timer = (struct itimerval){{0, 0}, {0, 50000}};
-    setitimer(ITIMER_REAL, &timer, NULL);
+    // No signal may end the next wait.
+    MUST(setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL));
     CALL(flock(open("f", O_RDWR), LOCK_EX | LOCK_NB));
     int mine = MUST(open("f", O_RDWR));
     CALL(flock(mine, LOCK_EX | LOCK_NB));
-    while (getitimer(ITIMER_REAL, &timer) == 0 && timer.it_value.tv_usec)
-        usleep(1000);
     gate_open(&waits);
     // Whoever comes second is refused, and its locks then let the other go on.
     lock = range(F_WRLCK, 0, 1);
