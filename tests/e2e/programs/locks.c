@@ -127,6 +127,23 @@ static void records(void) {
     close(fd);
 }
 
+// A lock stays when its owner locks the file through a descriptor of another access mode.
+static void two_modes(void) {
+    title("two access modes");
+    int reader = MUST(open("f", O_RDONLY)), writer = MUST(open("f", O_WRONLY));
+    struct flock lock = range(F_RDLCK, 0, 1);
+    CALL(fcntl(reader, F_SETLK, &lock));
+    lock = range(F_WRLCK, 10, 1);
+    CALL(fcntl(writer, F_SETLK, &lock));
+    pid_t parent = getpid();
+    wait_for("child", CHILD({
+        print_lock("the reader's", reader, range(F_WRLCK, 0, 1), parent);
+        print_lock("the writer's", reader, range(F_WRLCK, 10, 1), parent);
+    }));
+    close(reader);
+    close(writer);
+}
+
 // What is dropped is free for whoever hears of it, however he does.
 static void handed_on(void) {
     title("handed on");
@@ -268,6 +285,7 @@ int main(void) {
     whole_interrupted("d", O_RDONLY);
     MUST(rmdir("d"));
     records();
+    two_modes();
     handed_on();
     interrupted();
     descriptions();

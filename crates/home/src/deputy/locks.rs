@@ -49,7 +49,12 @@ impl Deputy {
             let mut locks = lock(&self.locks);
             match file {
                 Some(file) => {
-                    let file = Arc::new(super::out_of_the_way(file));
+                    // Moving a descriptor closes its former number, which would drop the locks taken through another.
+                    let is_known = locks.files.keys().any(|&(node, _)| node == request.node);
+                    let file = Arc::new(match is_known {
+                        true => file,
+                        false => super::out_of_the_way(file),
+                    });
                     if let Some(old) = locks.files.insert(key, Arc::clone(&file)) {
                         // The agent sends one only. Closing it now would drop the locks.
                         std::mem::forget(old);
