@@ -172,6 +172,33 @@ fn unreceived() {
     );
 }
 
+/// Locks a byte, and another one through a second descriptor, each when it is told to.
+const RELOCKING: &str = r"
+import fcntl
+def meet(): open('gate', 'w').close(); open('gate2').read()
+meet()
+for byte in 0, 10:
+    fcntl.lockf(os.open('data', os.O_RDWR), fcntl.LOCK_EX, 1, byte); meet()";
+
+/// Says of these bytes whether another process has locked them.
+const LOCKED: &str = r"
+import fcntl
+for byte in 0, 10:
+    try: fcntl.lockf(os.open('data', os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte); print(byte, 'is free')
+    except BlockingIOError: print(byte, 'is locked')";
+
+/// A record lock that was taken at home stays when the process opens the file anew on a node and locks more of it.
+#[test]
+fn relocking() {
+    let script = "echo text > data; mkfifo gate gate2; $AF python3 relocking.py & p=$!
+        : < gate; ${AF:+${AF%% run*} move $p home} > noise; echo $?; : > gate2
+        : < gate; ${AF:+${AF%% run*} move $p node2} > noise; echo $?; python3 locked.py; : > gate2
+        : < gate; python3 locked.py; : > gate2
+        wait $p; echo $?; rm noise gate gate2";
+    let programs = [("relocking.py", RELOCKING), ("locked.py", LOCKED)];
+    moved("relocking", "python3", script, &programs, (0, 0));
+}
+
 /// A master and its workers, which share memory and go together.
 #[test]
 fn nginx() {

@@ -136,6 +136,14 @@ impl Handles {
             .collect()
     }
 
+    /// Whether one of them is an open file of the same regular file.
+    pub fn has_file(&self, file: BorrowedFd<'_>) -> bool {
+        let identity =
+            |file: BorrowedFd<'_>| rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino));
+        let mut regular = self.open.values().filter(|object| object.sort == Sort::Regular);
+        regular.any(|object| identity(object.file.as_fd()) == identity(file))
+    }
+
     /// How many there are.
     pub fn count(&self) -> usize {
         self.open.len()

@@ -199,7 +199,10 @@ impl Prepared {
         let is_in_the_way =
             |(_, file): &(RawFd, Arc<OwnedFd>)| numbers.contains(&file.as_raw_fd()) && !is_in_place(file);
         match prepared.locked.iter().any(is_in_the_way) {
-            true => Err("it has locked files, and too many descriptors".to_owned()),
+            true => Err(
+                "it has locked a file that it has open several times, or has locks and too many descriptors"
+                    .to_owned(),
+            ),
             false => Ok(prepared),
         }
     }

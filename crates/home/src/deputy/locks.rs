@@ -45,13 +45,17 @@ impl Deputy {
     /// Takes, tests or drops a lock.
     pub(super) fn record_lock(self: &Arc<Self>, id: u64, request: LockRequest, file: Option<OwnedFd>) {
         let key = (request.node, request.access);
+        // A process that has come from home may have locks by way of what it had open there.
+        let is_object = file
+            .as_ref()
+            .is_some_and(|file| lock(&self.handles).has_file(file.as_fd()));
         let file = {
             let mut locks = lock(&self.locks);
             match file {
                 Some(file) => {
                     // Moving a descriptor closes its former number, which would drop the locks taken through another.
                     let is_known = locks.files.keys().any(|&(node, _)| node == request.node);
-                    let file = Arc::new(match is_known {
+                    let file = Arc::new(match is_known || is_object {
                         true => file,
                         false => super::out_of_the_way(file),
                     });
