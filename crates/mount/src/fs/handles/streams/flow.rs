@@ -277,7 +277,8 @@ impl State {
         }
         let whole = flags & WHOLE != 0;
         if !current || !(whole || self.known) {
-            return false;
+            // The state is stale, but home reports an edge only once: the answer to the request may come without news.
+            return flags & EVENT != 0;
         }
         if flags & OUTPUT != 0 {
             if news.data.len() == STAT_BYTES {

@@ -122,6 +122,16 @@ fn what_is_asked_makes_void_what_is_known() {
 }
 
 #[test]
+fn an_edge_that_crosses_a_request_wakes_pollers() {
+    let mut state = State::default();
+    hear(&mut state, &news(4, WHOLE, libc::POLLOUT, b""));
+    state.begin(5);
+    let arrival = news(4, EVENT, libc::POLLIN | libc::POLLOUT, b"abc");
+    assert!(hear(&mut state, &arrival));
+    assert!(!state.known && state.ahead.length == 0);
+}
+
+#[test]
 fn room_is_not_spent_twice() {
     let mut state = State::default();
     assert!(!state.has_room(1));
