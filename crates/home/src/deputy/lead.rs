@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use super::homecoming::Homecoming;
 use super::mirror::Mirror;
-use super::{Deputy, lock, terminal};
+use super::{Deputy, course_of, lock, terminal};
 use crate::channel::{ChannelError, Incoming, Received};
 use crate::messages::{FromDeputy, ToDeputy};
 use crate::proc;
@@ -228,11 +228,14 @@ impl Lead {
             }
             ToDeputy::ReadAhead { handle } => {
                 let object = lock(&deputy.handles).get(handle);
+                // The agent reports what happens after this look, and `tell_made` what is pending. In the other order an edge could fall between the two.
+                let course = object.as_ref().map(|object| course_of(object.file.as_fd()));
                 let answer = || match &object {
                     // What that is ready for nobody else tells.
                     Some(object) if object.is_written() => FromDeputy::ReadAhead(Course::default()),
                     Some(object) => {
-                        FromDeputy::ReadAhead(deputy.readiness.leave(handle, object.file.as_fd()))
+                        deputy.readiness.leave(handle, object.file.as_fd());
+                        FromDeputy::ReadAhead(course.unwrap_or_default())
                     }
                     None => FromDeputy::Shared(Err(libc::EBADF)),
                 };

@@ -199,12 +199,10 @@ impl Readiness {
         *lock(&self.left) = left;
     }
 
-    /// Leaves a connection to the agent: only what is asked for is told from now on. Gives its course until then.
-    pub fn leave(&self, handle: u64, file: BorrowedFd<'_>) -> Course {
-        let course = course_of(file);
+    /// Leaves a connection to the agent: only what is asked for is told from now on.
+    pub fn leave(&self, handle: u64, file: BorrowedFd<'_>) {
         self.forget(handle, file);
         lock(&self.left).insert(handle);
-        course
     }
 
     /// The object is closed.
