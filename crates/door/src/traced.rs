@@ -10,9 +10,8 @@ use crate::trace::Session;
 use crate::{Doors, waits};
 
 impl Session for Doors {
-    fn deliver(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) {
-        let is_new = || waits::heard(self, pid, siginfo);
-        self.tracer.deliver(pid, siginfo, is_new);
+    fn hear_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
+        waits::heard(self, pid, siginfo)
     }
 
     fn kill(&self, pid: u32) -> bool {

@@ -80,7 +80,8 @@ impl Node for Server {
     fn signal(&self, pid: u32, info: Vec<u8>) -> Result<(), SessionError> {
         let info = <[u8; 128]>::try_from(info)
             .map_err(|info| SessionError::Violation(format!("a siginfo of {} bytes", info.len())))?;
-        self.doors.deliver(pid, &info);
+        let is_new = || self.doors.hear_signal(pid, &info);
+        self.doors.tracer.deliver(pid, &info, is_new);
         Ok(())
     }
 

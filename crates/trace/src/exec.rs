@@ -99,7 +99,7 @@ impl Tracer {
             None => debug!("{pid} has ended"),
         }
         for info in early {
-            self.session.deliver(pid, &info);
+            self.deliver(pid, &info);
         }
     }
 }

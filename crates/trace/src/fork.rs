@@ -342,7 +342,7 @@ impl Tracer {
             self.kill(born_pid);
         }
         for info in born.early_signals {
-            self.session.deliver(born_pid, &info);
+            self.deliver(born_pid, &info);
         }
         match self.early.remove(&child) {
             Some(Early::Stopped) => self.plain_stop(child),

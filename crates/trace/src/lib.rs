@@ -349,11 +349,7 @@ impl Tracer {
             Order::Settled { parent, child } => self.settled(parent, child),
             Order::GiveBackSpares { parent, pids } => self.give_back(parent, &pids),
             Order::EarlySignal { pid, info } => self.early_signal(pid, &info),
-            Order::Signalled { pid, info } => {
-                let signal = i32::from_ne_bytes([info[0], info[1], info[2], info[3]]);
-                self.lately.note(pid, &info, Instant::now());
-                self.interrupt_waiting(pid, signal);
-            }
+            Order::Signalled { pid, info } => self.signalled(pid, &info),
             Order::Kill { pid } => {
                 self.settling.remove(&pid);
                 self.kill(pid);

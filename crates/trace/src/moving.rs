@@ -220,7 +220,7 @@ impl Tracer {
             process.executed = true;
         }
         for info in early {
-            self.session.deliver(pid, &info);
+            self.deliver(pid, &info);
         }
         let threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         for tid in threads.map(|(tid, _)| *tid).collect::<Vec<_>>() {

@@ -7,8 +7,8 @@ use afield_link::wire::Usage;
 
 /// The session, as far as the tracer needs it. Calls are named by the ids that the register of guests has for them.
 pub trait Session: Debug + Send + Sync {
-    /// A signal has come from home for a guest.
-    fn deliver(&self, pid: u32, siginfo: &[u8; INFO_BYTES]);
+    /// A signal has come from home for a guest. False if the guest has had it already.
+    fn hear_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
 
     /// Kills a guest, if it is there: it goes on by no answer that comes after this.
     fn kill(&self, pid: u32) -> bool;

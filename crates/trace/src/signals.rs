@@ -22,7 +22,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_abi::arch::native::detour::{DETOUR_BYTES, MARK, WayOut, site_of, way_out};
 use afield_abi::syscalls::{self, Restart, nr};
@@ -46,21 +46,27 @@ impl Handle {
     /// A signal arrived at the deputy. Runs on the link's reader, so that the signal is pending before any reply that home
     /// sent after it is given to the guest. `is_new`: whether the guest has not had it already.
     pub fn deliver(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) {
+        if self.make_pending(pid, siginfo, is_new) {
+            self.report_pending(pid, siginfo);
+        }
+    }
+
+    /// False if the signal is dropped, or has to wait for its guest.
+    fn make_pending(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) -> bool {
         let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
         if !(1..=64).contains(&signal) || signal == libc::SIGKILL || signal == libc::SIGSTOP {
-            return;
+            return false;
         }
         let leader = match self.mount.guests.lock().process(pid) {
             Some(process) if process.executed => process.leader,
             // Not yet there, or not yet a guest; or gone, as the tracer knows.
             _ => {
                 let info = Box::new(*siginfo);
-                return self.give(Order::EarlySignal { pid, info });
+                self.give(Order::EarlySignal { pid, info });
+                return false;
             }
         };
-        if !is_dropped(leader, signal) && is_new() {
-            self.queue((pid, leader), siginfo);
-        }
+        !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
     /// Sends a guest a signal as home would.
@@ -68,12 +74,18 @@ impl Handle {
         let leader = self.mount.guests.leader_of(pid);
         if let Some(leader) = leader
             && !is_dropped(leader, siginfo[0].into())
+            && self.queue((pid, leader), siginfo)
         {
-            self.queue((pid, leader), siginfo);
+            self.report_pending(pid, siginfo);
         }
     }
 
-    fn queue(&self, (pid, leader): (u32, i32), siginfo: &[u8; 128]) {
+    fn report_pending(&self, pid: u32, siginfo: &[u8; 128]) {
+        let info = Box::new(*siginfo);
+        self.give(Order::Signalled { pid, info });
+    }
+
+    fn queue(&self, (pid, leader): (u32, i32), siginfo: &[u8; 128]) -> bool {
         let signal = siginfo[0].into();
         let value = self.siginfos.keep(pid, signal, siginfo);
         let mark = signals::queued_info(signal, value);
@@ -84,14 +96,9 @@ impl Handle {
             _ => signals::queue(leader, signal, &mark),
         };
         // The kernel has no room for siginfos: it has some for the signal alone.
-        let sent = sent.or_else(|_| signals::kill(leader, signal));
-        match sent {
-            Ok(()) => {
-                let info = Box::new(*siginfo);
-                self.give(Order::Signalled { pid, info });
-            }
-            Err(error) => debug!("signal {signal} to {pid}: {error}"),
-        }
+        sent.or_else(|_| signals::kill(leader, signal))
+            .inspect_err(|error| debug!("signal {signal} to {pid}: {error}"))
+            .is_ok()
     }
 }
 
@@ -213,11 +220,27 @@ fn may_end(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
+    /// Delivers a signal that the tracer has kept, and notes it at once. An order would queue behind home's answer to a later fork of the guest,
+    /// and that child would miss a signal to its group.
+    pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
+        let is_new = || self.session.hear_signal(pid, siginfo);
+        if self.handle.make_pending(pid, siginfo, is_new) {
+            self.signalled(pid, siginfo);
+        }
+    }
+
+    /// A signal from home is pending for a guest.
+    pub(super) fn signalled(&mut self, pid: u32, siginfo: &[u8; 128]) {
+        let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
+        self.lately.note(pid, siginfo, Instant::now());
+        self.interrupt_waiting(pid, signal);
+    }
+
     /// A signal came before the guest executed its program, or was there at all.
     pub(super) fn early_signal(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let waiting = match self.processes.get_mut(&pid) {
             Some(process) if !process.executed => process,
-            Some(_) => return self.session.deliver(pid, siginfo),
+            Some(_) => return self.deliver(pid, siginfo),
             None => match self.unborn.get_mut(&pid) {
                 Some(process) => process,
                 None => return,

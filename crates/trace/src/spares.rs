@@ -81,7 +81,7 @@ impl Tracer {
             return;
         };
         for info in self.signals_for_child(parent, since) {
-            self.session.deliver(child, &info);
+            self.deliver(child, &info);
         }
     }
 
