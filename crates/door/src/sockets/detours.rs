@@ -151,12 +151,12 @@ mod tests {
     use std::os::fd::OwnedFd;
     use std::os::unix::net::UnixStream;
     use std::process::Command;
+    use std::time::{Duration, Instant};
 
     use afield_abi::arch::native::detour::MARK;
     use afield_abi::syscalls::nr;
 
     use super::*;
-    use crate::descriptors::{Call, call_now};
     use crate::sockets::STARTING;
 
     const ECHO: &str = "import socket, sys, threading, time\ns = socket.socket(fileno=0)\n\
@@ -165,15 +165,17 @@ mod tests {
 
     /// The last argument of the `recvfrom` in which a thread comes to wait, and where that returns to.
     fn waits(tid: i32) -> (u64, u64) {
+        let on_its_input = format!("{} 0x0 ", nr::RECVFROM);
+        let until = Instant::now() + Duration::from_secs(60);
         loop {
-            if let Call::Waits(Some(call)) = call_now(tid)
-                && call.number == u64::from(nr::RECVFROM)
-            {
-                let text = fs::read_to_string(format!("/proc/{tid}/syscall")).unwrap();
-                let last = text.split_whitespace().last().unwrap();
-                let address = u64::from_str_radix(last.strip_prefix("0x").unwrap(), 16).unwrap();
-                return (call.arguments[5], address);
+            // One read gives both: the thread also wakes without data, when its peer takes the echo.
+            let call = fs::read_to_string(format!("/proc/{tid}/syscall")).unwrap();
+            if call.starts_with(&on_its_input) {
+                let hex = |word: &str| u64::from_str_radix(word.trim_start_matches("0x"), 16).unwrap();
+                let words: Vec<_> = call.split_whitespace().collect();
+                return (hex(words[6]), hex(words[8]));
             }
+            assert!(Instant::now() < until, "it never receives: {call}");
             std::thread::yield_now();
         }
     }
