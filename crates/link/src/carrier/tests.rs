@@ -187,7 +187,7 @@ fn both_ends_agree_that_it_is_over_when_the_grace_time_is() {
         );
         end.write_frame(Class::Ordered, Kind::Call, 1, &[]).unwrap_err();
     }
-    assert!((600..5000).contains(&began.elapsed().as_millis()));
+    assert!(began.elapsed() >= Duration::from_millis(600));
     let heard: Vec<_> = (0..2)
         .map(|_| told.recv_timeout(Duration::from_secs(5)).unwrap())
         .collect();

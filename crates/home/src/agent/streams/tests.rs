@@ -305,6 +305,9 @@ fn a_connection_ends_with_the_last_who_has_it() {
     assert!(!streams.pass_close(HANDLE, PID + 1, b""));
     assert!(is_open(&mut peer) && !streams.is_empty());
     streams.let_go(HANDLE, Holder::Agent);
+    // The child of another test has the socket, too, until it executes its program.
+    peer.set_read_timeout(Some(std::time::Duration::from_secs(20)))
+        .unwrap();
     assert!(!is_open(&mut peer) && streams.is_empty());
     assert_eq!(told(&streams), []);
 }
