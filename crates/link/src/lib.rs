@@ -51,6 +51,7 @@ pub mod stream;
 pub mod streams;
 pub mod sys;
 pub mod turns;
+pub mod upgrade;
 pub mod wire;
 
 /// Version of everything in this crate that the peer sees. Both ends must agree on it exactly.

@@ -22,6 +22,7 @@ use afield_link::carrier::Carrier;
 use afield_link::preamble::{Answer, PREAMBLE_BYTES, Preamble, PreambleError, SessionId};
 use afield_link::secure::{self, Fingerprint, Identity, SecureStream};
 use afield_link::stream::{self, Socket};
+use afield_link::upgrade::{self, Side};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
 use tracing::{debug, info, warn};
@@ -441,7 +442,9 @@ impl Daemon<'_> {
 
     fn refusal(&self, preamble: &Preamble) -> Option<Answer> {
         if preamble.protocol != PROTOCOL {
-            return Some(Answer::Refused(env!("CARGO_PKG_VERSION").to_owned()));
+            let (theirs, older) = (preamble.protocol, Side::Node.older(preamble.protocol));
+            warn!("a home speaks protocol {theirs}, this node {PROTOCOL}: {older}");
+            return Some(Answer::Refused(upgrade::refusal(theirs)));
         }
         if preamble.session == SessionId::HUB {
             let why = "it shares no locks, mail and names: `afield node --share` does";

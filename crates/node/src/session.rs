@@ -30,6 +30,7 @@ use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
 use afield_link::secure::{Fingerprint, SecureError};
 use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
+use afield_link::upgrade::Side;
 use afield_link::wire::{self, Hello, Welcome};
 use afield_mount::session::Shared;
 pub use afield_mount::session::start;
@@ -68,7 +69,7 @@ pub enum SessionError {
     #[error(transparent)]
     Link(#[from] LinkError),
     /// The home speaks another version.
-    #[error("the home speaks protocol {home} (version {version}), this node {node}")]
+    #[error("the home speaks protocol {home} (version {version}), this node {node}: {}", Side::Node.older(*home))]
     Version {
         /// Its protocol.
         home: u32,
@@ -78,7 +79,7 @@ pub enum SessionError {
         node: u32,
     },
     /// The home has not what is needed.
-    #[error("{0}: install the same version on both")]
+    #[error("{0}: {older}", older = Side::Node.older_by_interface(.0))]
     Interface(#[from] BindError),
     /// The journal.
     #[error(transparent)]

@@ -21,6 +21,7 @@ use afield_link::secure::files::FileError;
 use afield_link::secure::{self, Fingerprint, Identity, SecureError, SecureStream};
 use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
 use afield_link::sys::Area;
+use afield_link::upgrade::{self, Side};
 use afield_link::wire::{self, Hello, MountPoint, Welcome};
 use afield_rpc::BindError;
 use afield_rpc::endpoint;
@@ -115,8 +116,9 @@ pub enum NodeError {
     },
     /// Other protocol.
     #[error(
-        "node {node} speaks protocol {theirs}{version}, this home {PROTOCOL} (afield {ours}): install the same version on both",
-        ours = env!("CARGO_PKG_VERSION")
+        "node {node} speaks protocol {theirs}{version}, this home {PROTOCOL} (afield {ours}): {older}",
+        ours = env!("CARGO_PKG_VERSION"),
+        older = Side::Home.older(*theirs)
     )]
     Version {
         /// As the user named it.
@@ -135,7 +137,7 @@ pub enum NodeError {
         why: String,
     },
     /// It has not what home needs.
-    #[error("node {node}: {source}: install the same version on both")]
+    #[error("node {node}: {source}: {}", Side::Home.older_by_interface(source))]
     Interface {
         /// As the user named it.
         node: String,
@@ -208,7 +210,7 @@ impl Way {
                 theirs,
                 version: match words.is_empty() {
                     true => words,
-                    false => format!(" (afield {words})"),
+                    false => format!(" (afield {})", upgrade::version_in(&words)),
                 },
             },
             PreambleError::Refused(why) => NodeError::Refused { node: node(), why },
