@@ -15,6 +15,7 @@ use super::client::{NodeStatus, Status};
 use super::explain::Job;
 use super::guardian::Guardian;
 use super::inbound::Why;
+use super::login::waiters::Client;
 use super::moving::Watcher;
 use super::nodes::NodeError;
 use super::patience::Patience;
@@ -23,6 +24,7 @@ use super::session::Session;
 use super::{Agent, Event, lock, now_ms};
 use crate::channel::{self, ChannelError, Incoming};
 use crate::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
+use crate::place::Place;
 
 /// Longest wait for a client's next words.
 const CLIENT_TIME_MAX: Duration = Duration::from_secs(10);
@@ -190,13 +192,31 @@ impl Agent {
                 let how = (Patience::for_one(), &mut watcher as &mut Watcher<'_>);
                 let pid = self.meant(pid);
                 let moved = match &place {
-                    Some(place) => self.move_guest(pid, (place, &place_name), &environment, how),
+                    Some(place) => self
+                        .await_allocation(pid, (place, &place_name), &environment, &socket)
+                        .and_then(|()| self.move_guest(pid, (place, &place_name), &environment, how)),
                     None => self.bring_home(pid, Why::Asked, how),
                 };
                 channel::send_control(socket.as_fd(), 0, &Answer::Moved(moved), None)
             }
             Request::Stop { force } => self.answer_stop(socket, force),
         }
+    }
+
+    /// Waits for a node that a command starts, for as long as the client that wants to move `pid` there does.
+    fn await_allocation(
+        self: &Arc<Self>,
+        pid: u32,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+        socket: &UnixStream,
+    ) -> Result<(), String> {
+        // The move reports a wrong pid at once.
+        if matches!(place, Place::Shell(_)) && crate::proc::stat_field(pid, 3).is_some() {
+            let session = self.session(place, 0, name, environment, Client::of_move(socket.as_fd()));
+            session.map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     fn answer_stop(&self, socket: UnixStream, force: bool) -> Result<(), ChannelError> {
@@ -301,7 +321,7 @@ impl Agent {
         let RunRequest {
             place, world, spawn, ..
         } = &request;
-        let client = Some(channel.as_fd());
+        let client = Client::of_job(channel.as_fd());
         match self.session(place, *world, &request.place_name, &spawn.environment, client) {
             Err(error @ NodeError::Login { asks: true, .. }) => {
                 let asks = ToDeputy::Asks(error.to_string());

@@ -82,7 +82,7 @@ use afield_export::files::{self, prefetch::Generosity};
 use coordination::{Holdings, Journal, Service};
 use incarnation::Incarnation;
 use instances::Instances;
-use login::reach::Waiting;
+use login::waiters::{Logins, Requester, Turn};
 use login::{Copying, Login};
 use nodes::{Connection, EmbeddedLink, NodeError};
 use pending_sessions::Makings;
@@ -166,9 +166,6 @@ enum Event {
     Stop,
 }
 
-/// The connection of a client that waits for a job's start.
-type Client<'a> = std::os::fd::BorrowedFd<'a>;
-
 /// A place's session, or the making of it, which the lock is held for.
 type Slot = Arc<Mutex<Option<Arc<Session>>>>;
 
@@ -183,6 +180,8 @@ struct Agent {
     slots: Slots,
     /// Nodes that a command gives.
     instances: Instances,
+    /// Clients that wait for a login.
+    logins: Logins,
     events: Sender<Event>,
     state: Mutex<AgentState>,
     /// What nodes keep, made for the first session; none if it cannot be.
@@ -268,6 +267,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         started_ms: now_ms(),
         slots: Mutex::default(),
         instances: Instances::default(),
+        logins: Logins::default(),
         events: events.clone(),
         state: Mutex::new(AgentState {
             used_ms: now_ms(),
@@ -301,6 +301,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     coordination::remove_sockets(agent.options.runtime.path());
     // Who waits for a process to be started waits no more.
     drop(received);
+    agent.logins.stop();
     let deadline = Instant::now() + 2 * switchboard::FAREWELL_MAX;
     agent.makings.end(deadline);
     let sessions = agent.sessions();
@@ -436,7 +437,8 @@ impl Agent {
         }
         let processes = self.process_count();
         let mut state = lock(&self.state);
-        if processes > 0 || state.starting > 0 || self.holdings.in_use.load(Ordering::Relaxed) {
+        let is_starting = state.starting > 0 || self.logins.is_busy();
+        if processes > 0 || is_starting || self.holdings.in_use.load(Ordering::Relaxed) {
             state.used_ms = now_ms();
             // Somebody has to look again; there is no hurry.
             return Some(idle.clamp(Duration::from_millis(100), Duration::from_secs(2)));
@@ -455,9 +457,17 @@ impl Agent {
         world: u32,
         name: &str,
         environment: &[Vec<u8>],
-        client: Option<Client<'_>>,
+        client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
         let key = (place.clone(), world.min(WORLDS_MAX - 1));
+        let abandoned = |why| NodeError::Login {
+            node: name.to_owned(),
+            why,
+            asks: false,
+        };
+        let turn = matches!(place, Place::Ssh(_) | Place::Shell(_))
+            .then(|| self.logins.take_turn(key.clone(), client));
+        let turn = turn.transpose().map_err(abandoned)?;
         let slot = Arc::clone(lock(&self.slots).entry(key).or_default());
         // Held while the node is reached: others who want it wait for the outcome.
         let mut slot = lock(&slot);
@@ -480,10 +490,9 @@ impl Agent {
             }
             Place::Ssh(_) | Place::Shell(_) => {
                 let identity = Identity::load_or_make(&self.options.key)?;
-                let waiting = Arc::new(Waiting::new(client));
-                let reach = self.by_login(place, name, environment, identity.fingerprint(), &waiting);
+                let waiters = turn.as_ref().map(Turn::waiters).unwrap_or_default();
+                let reach = self.by_login(place, name, environment, identity.fingerprint(), waiters);
                 let connected = nodes::connect(reach, name, identity, self.options.grace, &self.makings);
-                waiting.is_served();
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
             }
@@ -502,6 +511,7 @@ impl Agent {
         // In this order: whatever is made can be seen.
         drop(slot);
         drop(making);
+        turn.iter().try_for_each(Turn::check).map_err(abandoned)?;
         Ok(session)
     }
 

@@ -12,6 +12,7 @@ use afield_link::wire::{self, Usage};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::deputies::DeputyEntry;
+use super::login::waiters::Requester;
 use super::session::Session;
 use super::trips::Count;
 use super::{Agent, lock, now_ms};
@@ -127,6 +128,24 @@ impl Supervisor {
     }
 }
 
+/// A supervisor that waits for one of its nodes.
+struct NodeRequest {
+    supervisor: Arc<Supervisor>,
+    index: u32,
+}
+
+impl Requester for NodeRequest {
+    fn is_waiting(&self) -> bool {
+        !super::listener::has_gone(&self.supervisor.socket)
+    }
+
+    fn show(&self, text: String) {
+        let (index, state) = (self.index, Err(text));
+        // `is_waiting` notices a supervisor that has gone.
+        let _ = self.supervisor.tell(&ToSupervisor::Node { index, state });
+    }
+}
+
 impl Agent {
     /// Keeps sessions with these nodes and says how they are, until the supervisor closes the connection.
     pub(super) fn spread(
@@ -217,7 +236,7 @@ impl Agent {
 
     fn watch_node(
         self: &Arc<Self>,
-        supervisor: &Supervisor,
+        supervisor: &Arc<Supervisor>,
         index: u32,
         place: &Place,
         name: &str,
@@ -229,7 +248,11 @@ impl Agent {
             let began = Instant::now();
             // It does not go while the job may need it.
             let _held = self.instances.hold(place);
-            let why = match self.session(place, 0, name, environment, None) {
+            let request = Arc::new(NodeRequest {
+                supervisor: Arc::clone(supervisor),
+                index,
+            });
+            let why = match self.session(place, 0, name, environment, Some(request)) {
                 Err(error) => error.to_string(),
                 Ok(session) => {
                     // Its load takes a moment to be known.

@@ -368,6 +368,10 @@ impl Attempt<'_> {
         let answer = loop {
             match next(&channel, &mut incoming).map_err(before_acceptance)? {
                 ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
+                ToDeputy::Notice(text) => {
+                    // Standard error may be closed.
+                    let _ = writeln!(std::io::stderr(), "afield: {text}");
+                }
                 answer => break answer,
             }
         };

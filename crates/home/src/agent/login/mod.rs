@@ -8,15 +8,18 @@
 //!
 //! | line | meaning |
 //! |---|---|
+//! | `shell` | the script has begun |
 //! | `send` | the program is not there yet: its bytes are to follow |
 //! | `send gzip` | the same: the count of compressed bytes in a line of its own, and these |
 //! | `key` and a fingerprint | the node's |
 //! | `ready` | what follows is the connection |
 //! | a word of [`explained`], and more | it cannot be, for this reason |
 
+mod messages;
 mod program;
 pub mod reach;
 pub mod ssh;
+pub mod waiters;
 
 use std::ffi::OsStr;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -24,22 +27,27 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::process::{Child, ChildStderr, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use afield_link::secure::Fingerprint;
 
-use super::lock;
 use crate::place::Shell;
 use crate::sys::daemon;
+use messages::Messages;
 use program::Program;
 
 /// Before each of the script's lines.
 const MARK: &str = "afield-bootstrap ";
 
-/// Longest time for the command to connect and the script to say its first word: a slow login included.
+/// Longest wait for each of the script's lines. The first line of a command that a client waits for has no limit.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How often a pending login shows new messages and checks that it is still wanted.
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+
+/// Time that a cancelled command gets to withdraw its request before it is killed.
+const TERMINATE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Longest wait for the copy to be accepted, or for each piece of it to be taken.
 const COPY_TIME_MAX: Duration = Duration::from_secs(60);
@@ -47,7 +55,7 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(60);
 /// A copy that arrives more slowly is given up.
 const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 
-/// Most bytes that a login may say before the script does, and of the command's own words that are kept.
+/// Maximum number of bytes on standard output ahead of a line of the script.
 const WORDS_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes that are copied between two reports of progress.
@@ -57,7 +65,7 @@ const PIECE_BYTES: usize = 64 << 10;
 /// for its own. `@HASH@` and `@SIZE@` stand for the program's, `@KEY@` for this home's key, and `@APART@` for what keeps its daemon
 /// apart from those of other nodes.
 const SCRIPT: &str = r#"LC_ALL=C; export LC_ALL; umask 077;
-say() { echo "afield-bootstrap $*"; };
+say() { echo "afield-bootstrap $*"; }; say shell;
 m="$(uname -s) $(uname -m)"; [ "$m" = "Linux x86_64" ] || { say machine "$m"; exit 0; };
 command -v sha256sum > /dev/null || { say tool sha256sum; exit 0; };
 d="${XDG_CACHE_HOME:-$HOME/.cache}/afield"; mkdir -p "$d" 2> /dev/null;
@@ -118,6 +126,9 @@ impl From<String> for Refusal {
 /// What is told of the copy: bytes sent, and of how many.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
+/// Inspects the messages of a pending login. An error cancels the login.
+type Poll<'a> = &'a dyn Fn(&Messages) -> Result<(), String>;
+
 /// Who explains why a login came to nothing, from the command's last words.
 type Failed = Box<dyn Fn(&str) -> Refusal + Send>;
 
@@ -137,13 +148,7 @@ pub struct Copying {
     stream: TcpStream,
     program: Program,
     failed: Failed,
-    words: Words,
-}
-
-/// What the command, and later the node, says on its standard error.
-#[derive(Clone, Default)]
-struct Words {
-    text: Arc<Mutex<String>>,
+    messages: Messages,
 }
 
 /// A command as the job's user has it: found in the `PATH` of `environment`, which is its own.
@@ -177,7 +182,9 @@ impl Login {
         let mut command = of_user(name, environment);
         command.args(arguments);
         command.env("AFIELD_INSTANCE", shell.instance.to_string());
-        let shown = shell.to_string();
+        // Without it, or `--unbuffered`, srun holds back partial lines and the link stalls.
+        command.env("SLURM_UNBUFFEREDIO", "1");
+        let shown = abbreviated(shell);
         let failed = move |words: &str| shell_failed(&shown, words);
         Self::new(command, program, script, Box::new(failed))
     }
@@ -211,9 +218,9 @@ impl Login {
             }),
             _ => io::Error::new(error.kind(), format!("{name}: {error}")),
         })?;
-        let words = Words::default();
+        let messages = Messages::default();
         if let Some(stderr) = child.stderr.take() {
-            words.listen(stderr, name)?;
+            messages.collect(stderr, name)?;
         }
         // It fits into any buffer. If nobody takes it, the command says why.
         let _ = self.stream.write_all(self.script.as_bytes());
@@ -221,9 +228,18 @@ impl Login {
             stream: self.stream,
             program: self.program,
             failed: self.failed,
-            words,
+            messages,
         };
         Ok((child, copying))
+    }
+}
+
+/// The command for use in messages: a script is cut after its first line.
+fn abbreviated(shell: &Shell) -> String {
+    let command = shell.to_string();
+    match command.split_once('\n') {
+        Some((first, _)) => format!("{first} ..."),
+        None => command,
     }
 }
 
@@ -261,26 +277,29 @@ fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
 }
 
 impl Copying {
-    /// Sees to it that the node is there. The stream leads to its daemon then, which has this key.
-    ///
-    /// # Errors
-    /// In words, with a way out.
-    pub fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint), Refusal> {
-        let mut deadline = Instant::now() + LOGIN_TIME_MAX;
-        let mut line = self.line(deadline)?;
+    /// Waits until the command gives a shell. `poll` is called periodically and can end the wait.
+    fn await_shell(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<(), Refusal> {
+        match self.line(deadline, poll)?.as_str() {
+            "shell" => Ok(()),
+            other => Err(explained(other).into()),
+        }
+    }
+
+    /// Starts the node through the shell. Returns the stream to its daemon, and the daemon's key.
+    fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint), Refusal> {
+        let mut line = self.line_within(LOGIN_TIME_MAX)?;
         if let "send" | "send gzip" = line.as_str() {
             // If it does not take all of it, it says why.
             let bytes = self.copy(line != "send", progress).unwrap_or(0);
             // Much of it may still be under way.
             let arrives = Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
-            line = self.line(Instant::now() + COPY_TIME_MAX + arrives)?;
-            deadline = Instant::now() + LOGIN_TIME_MAX;
+            line = self.line_within(COPY_TIME_MAX + arrives)?;
         }
         let key = match line.strip_prefix("key ").map(str::parse) {
             Some(Ok(key)) => key,
             _ => return Err(explained(&line).into()),
         };
-        line = self.line(deadline)?;
+        line = self.line_within(LOGIN_TIME_MAX)?;
         if line != "ready" {
             return Err(explained(&line).into());
         }
@@ -309,25 +328,34 @@ impl Copying {
         Ok(sent)
     }
 
+    fn line_within(&mut self, time_max: Duration) -> Result<String, Refusal> {
+        self.line(Some(Instant::now() + time_max), &|_| Ok(()))
+    }
+
     /// The script's next line. Not a byte behind it is taken. What else is said may be why there is no script.
-    fn line(&mut self, deadline: Instant) -> Result<String, Refusal> {
+    fn line(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<String, Refusal> {
         let mut line = Vec::new();
         let mut said = 0;
+        let mut polled = Instant::now();
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let now = Instant::now();
+            if deadline.is_some_and(|deadline| now >= deadline) {
                 return Err("the login took too long".to_owned().into());
+            }
+            if now - polled >= POLL_PERIOD / 2 {
+                poll(&self.messages)?;
+                polled = now;
             }
             let mut byte = [0];
             let got = self
                 .stream
-                .set_read_timeout(Some(left))
+                .set_read_timeout(Some(POLL_PERIOD))
                 .and_then(|()| self.stream.read(&mut byte));
             match got {
-                Ok(0) => return Err((self.failed)(&self.words.last())),
+                Ok(0) => return Err((self.failed)(&self.messages.final_text())),
                 // It has ended without reading all that was sent.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {
-                    return Err((self.failed)(&self.words.last()));
+                    return Err((self.failed)(&self.messages.final_text()));
                 }
                 Ok(_) if byte[0] == b'\n' => {
                     let text = String::from_utf8_lossy(&line).into_owned();
@@ -337,13 +365,13 @@ impl Copying {
                     {
                         return Ok(afield_link::wire::presentable(words));
                     }
-                    self.words.add(&text);
-                    self.words.add("\n");
+                    self.messages.add(&text);
                     line.clear();
                 }
                 Ok(_) => line.push(byte[0]),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                    continue;
                 }
                 Err(error) => return Err(error.to_string().into()),
             }
@@ -352,42 +380,6 @@ impl Copying {
                 return Err("the login says too much".to_owned().into());
             }
         }
-    }
-}
-
-fn add(text: &Mutex<String>, said: &str) {
-    let mut text = lock(text);
-    if text.len() < WORDS_BYTES_MAX {
-        text.push_str(said);
-    }
-}
-
-impl Words {
-    /// Takes down what is said, until its end.
-    fn listen(&self, mut stderr: ChildStderr, destination: &str) -> io::Result<()> {
-        let (text, destination) = (Arc::clone(&self.text), destination.to_owned());
-        super::spawn("login", move || {
-            let mut piece = [0; 4096];
-            while let Ok(count @ 1..) = stderr.read(&mut piece) {
-                let said = String::from_utf8_lossy(&piece[..count]);
-                tracing::info!("{destination}: {}", said.trim_end());
-                add(&text, &said);
-            }
-        })
-    }
-
-    fn add(&self, said: &str) {
-        add(&self.text, said);
-    }
-
-    /// All that was said, when there will be no more or a moment later.
-    fn last(&self) -> String {
-        let deadline = Instant::now() + Duration::from_secs(1);
-        // The thread has its own reference until the end.
-        while Arc::strong_count(&self.text) > 1 && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        afield_link::wire::presentable_lines(&lock(&self.text))
     }
 }
 

@@ -2,48 +2,22 @@
 
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::{Mutex, Weak};
+use std::time::Instant;
 
 use afield_link::secure::Fingerprint;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 
+use super::messages::Messages;
 use super::ssh::{self, Connection};
-use super::{Login, Refusal};
+use super::waiters::Waiters;
+use super::{Copying, LOGIN_TIME_MAX, Login, Refusal, TERMINATE_TIME_MAX, abbreviated};
 use crate::agent::nodes::{NodeError, Reach};
-use crate::agent::{Agent, Client, Event, lock};
-use crate::channel;
-use crate::messages::ToDeputy;
+use crate::agent::{Agent, Event, lock};
 use crate::place::Place;
-
-/// The client that waits for a session's first connection.
-#[derive(Debug)]
-pub struct Waiting {
-    channel: Mutex<Option<OwnedFd>>,
-}
-
-impl Waiting {
-    pub fn new(client: Option<Client<'_>>) -> Self {
-        let copy = client.and_then(|client| client.try_clone_to_owned().ok());
-        Self {
-            channel: Mutex::new(copy),
-        }
-    }
-
-    /// It has its answer, or will have it now.
-    pub fn is_served(&self) {
-        *lock(&self.channel) = None;
-    }
-
-    fn tell(&self, sent: u64, total: u64) {
-        if let Some(channel) = &*lock(&self.channel) {
-            // Who does not listen any more is missed elsewhere.
-            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::Copying { sent, total }, None);
-        }
-    }
-}
 
 impl Agent {
     /// The way by a command. Of each session there is one command at a time.
@@ -53,7 +27,7 @@ impl Agent {
         name: &str,
         environment: &[Vec<u8>],
         home: Fingerprint,
-        waiting: &Arc<Waiting>,
+        waiters: Weak<Waiters>,
     ) -> Reach {
         let (place, name) = (place.clone(), name.to_owned());
         let environment = environment.to_vec();
@@ -64,17 +38,24 @@ impl Agent {
         let running = Running {
             events: self.events.clone(),
             pid: Mutex::new(None),
+            node: name.clone(),
+            command: match &place {
+                Place::Shell(shell) => Some(abbreviated(shell)),
+                _ => None,
+            },
         };
-        let (waiting, again) = (Arc::clone(waiting), AtomicBool::new(false));
+        let first_waiters = Mutex::new(Some(waiters));
         Box::new(move |_| {
-            let connect = |login| running.connect(login, &waiting);
+            // Clients wait for the first connection only.
+            let waiters = lock(&first_waiters).take().and_then(|waiters| waiters.upgrade());
+            let connect = |login| running.connect(login, waiters.as_deref());
             let outcome = match &place {
                 Place::Shell(shell) => connect(Login::by_shell(shell, &environment, home)),
                 Place::Ssh(url) => {
                     let by = |connection| connect(Login::by_ssh(url, &environment, connection, home));
                     let is_kept = kept.exists();
                     // One that has been lost may be the kept one, which ssh notices late.
-                    let first = match is_kept && !again.load(Ordering::Relaxed) {
+                    let first = match is_kept && waiters.is_some() {
                         true => Connection::Kept(&kept),
                         false => Connection::Own,
                     };
@@ -86,7 +67,6 @@ impl Agent {
                 }
                 Place::Embedded | Place::Tcp { .. } => Err("no login leads there".to_owned().into()),
             };
-            again.store(true, Ordering::Relaxed);
             let (stream, key) = outcome.map_err(|Refusal { why, asks }| NodeError::Login {
                 node: name.clone(),
                 why,
@@ -101,6 +81,9 @@ impl Agent {
 struct Running {
     events: Sender<Event>,
     pid: Mutex<Option<u32>>,
+    node: String,
+    /// The configured command, which may wait in a batch queue. `None` for ssh.
+    command: Option<String>,
 }
 
 impl Running {
@@ -108,7 +91,7 @@ impl Running {
     fn connect(
         &self,
         login: io::Result<Login>,
-        waiting: &Waiting,
+        waiters: Option<&Waiters>,
     ) -> Result<(TcpStream, Fingerprint), Refusal> {
         let gone = || Refusal::from("the agent ends".to_owned());
         let failed = |error: io::Error| Refusal::from(error.to_string());
@@ -118,9 +101,33 @@ impl Running {
         self.events
             .send(Event::StartLogin(Box::new(login), answer))
             .map_err(|_| gone())?;
-        let (pid, copying) = answered.recv().map_err(|_| gone())?.map_err(failed)?;
+        let (pid, mut copying) = answered.recv().map_err(|_| gone())?.map_err(failed)?;
         self.replace(Some(pid));
-        copying.finish(&|sent, total| waiting.tell(sent, total))
+        waiters.inspect(|waiters| waiters.set_pending(true));
+        let shell = self.await_shell(&mut copying, waiters);
+        if shell.is_err() {
+            terminate(pid);
+        }
+        waiters.inspect(|waiters| waiters.set_pending(false));
+        shell?;
+        copying.finish(&|sent, total| {
+            waiters.inspect(|waiters| waiters.show_copy(sent, total));
+        })
+    }
+
+    /// Waits for a shell: without a time limit if the command is a configured one and clients wait for it.
+    fn await_shell(&self, copying: &mut Copying, waiters: Option<&Waiters>) -> Result<(), Refusal> {
+        let deadline = Some(Instant::now() + LOGIN_TIME_MAX);
+        match (waiters, &self.command) {
+            (None, _) => copying.await_shell(deadline, &|_| Ok(())),
+            (Some(waiters), None) => copying.await_shell(deadline, &|_| waiters.check()),
+            (Some(waiters), Some(command)) => {
+                let show = |messages: &Messages| waiters.show_messages(&self.node, command, messages);
+                copying.await_shell(None, &|messages| waiters.check().map(|()| show(messages)))?;
+                show(&copying.messages);
+                Ok(())
+            }
+        }
     }
 
     fn replace(&self, pid: Option<u32>) {
@@ -128,6 +135,21 @@ impl Running {
             // An agent that ends does it by itself.
             let _ = self.events.send(Event::EndLogin(before));
         }
+    }
+}
+
+/// Asks a command that has given no shell to end, and waits for that. A killed `srun` would leave its job in the queue.
+///
+/// The command leads a process group, and is not reaped before [`Event::EndLogin`].
+fn terminate(pid: u32) {
+    if let Some(pid) = Pid::from_raw(pid as i32)
+        && let Ok(process) = pidfd_open(pid, PidfdFlags::empty())
+        && kill_process_group(pid, Signal::TERM).is_ok()
+        && let Ok(limit) = Timespec::try_from(TERMINATE_TIME_MAX)
+    {
+        let mut polls = [PollFd::new(&process, PollFlags::IN)];
+        // If it is still there afterwards, it is killed.
+        let _ = rustix::io::retry_on_intr(|| poll(&mut polls, Some(&limit)));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Logins by ssh, as the user has it: with his configuration, keys and jump hosts.
 
+use std::fmt;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -44,6 +45,55 @@ pub enum Connection<'a> {
     Shared,
 }
 
+/// How ssh's command line names the machine of an `ssh://` URL.
+struct Destination {
+    port: Option<String>,
+    name: String,
+}
+
+impl Destination {
+    /// Passes a URL on unchanged, unless it has an IPv6 address: OpenSSH 9.2 rejects those in URLs.
+    fn of(url: &str) -> Self {
+        let rest = url.strip_prefix("ssh://").unwrap_or(url);
+        let (user, host) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+        let split = match host.strip_prefix('[').and_then(|host| host.split_once(']')) {
+            Some((address, "")) => Some((address, None)),
+            Some((address, port)) => port.strip_prefix(':').map(|port| (address, Some(port))),
+            None => (host.matches(':').count() > 1).then_some((host, None)),
+        };
+        let Some((address, port)) = split else {
+            return Self {
+                port: None,
+                name: url.to_owned(),
+            };
+        };
+        // In a URL the `%` before a zone is written `%25` (RFC 6874).
+        let name = match address.split_once("%25") {
+            Some((address, zone)) if !zone.is_empty() => format!("{user}{address}%{zone}"),
+            _ => format!("{user}{address}"),
+        };
+        Self {
+            port: port.map(str::to_owned),
+            name,
+        }
+    }
+
+    /// The last arguments before the remote command.
+    fn arguments(&self) -> Vec<&str> {
+        let port = self.port.iter().flat_map(|port| ["-p", port]);
+        port.chain(["--", &self.name]).collect()
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(port) = &self.port {
+            write!(formatter, "-p {port} ")?;
+        }
+        formatter.write_str(&self.name)
+    }
+}
+
 impl Login {
     /// Prepares `ssh`, which asks nothing.
     pub fn by_ssh(
@@ -63,8 +113,11 @@ impl Login {
             Connection::Kept(path) => command.arg("-S").arg(path),
             Connection::Shared => &mut command,
         };
-        command.arg("--").arg(destination).arg(program.script(home, ""));
-        let shown = destination.to_owned();
+        let destination = Destination::of(destination);
+        command
+            .args(destination.arguments())
+            .arg(program.script(home, ""));
+        let shown = destination.to_string();
         let failed = move |words: &str| ssh_failed(&shown, words);
         Self::new(command, program, String::new(), Box::new(failed))
     }
@@ -83,6 +136,9 @@ fn ssh_failed(destination: &str, words: &str) -> Refusal {
             "ssh could not log in without a question ({shown}): use a key that `ssh-add` has loaded, or open a connection that others \
              share first (ControlMaster of ssh_config(5)), so that `ssh {destination} true` asks nothing"
         )
+    } else if words.starts_with("usage: ssh") {
+        "ssh does not accept this address: write ssh://[USER@]HOST[:PORT], with an IPv6 address in brackets"
+            .to_owned()
     } else if shown.is_empty() {
         "ssh ended without a word".to_owned()
     } else {
@@ -94,7 +150,9 @@ fn ssh_failed(destination: &str, words: &str) -> Refusal {
 /// Whether the user's configuration shares a connection to a machine, and there is one.
 pub fn is_shared(destination: &str, environment: &[Vec<u8>]) -> bool {
     let mut command = of_user("ssh", environment);
-    command.args(["-O", "check", "--", destination]);
+    command
+        .args(["-O", "check"])
+        .args(Destination::of(destination).arguments());
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -126,7 +184,8 @@ pub fn connect_on_terminal(url: &str, connection: &Path) -> bool {
         .args(["-o", "ControlMaster=yes", "-o", "ControlPersist=600"])
         .args(["-o", "ServerAliveInterval=5", "-S"])
         .arg(connection)
-        .args(["--", url, "true"]);
+        .args(Destination::of(url).arguments())
+        .arg("true");
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }
@@ -134,6 +193,22 @@ pub fn connect_on_terminal(url: &str, connection: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ipv6_addresses_are_not_passed_as_urls() {
+        for (url, arguments) in [
+            ("ssh://me@host:22", "-- ssh://me@host:22"),
+            ("ssh://me@[::1]:2222", "-p 2222 -- me@::1"),
+            ("ssh://[2001:db8::7]", "-- 2001:db8::7"),
+            ("ssh://me@2001:db8::7", "-- me@2001:db8::7"),
+            ("ssh://[fe80::1%eth0]:22", "-p 22 -- fe80::1%eth0"),
+            ("ssh://[fe80::1%25eth0]", "-- fe80::1%eth0"),
+            ("ssh://[fe80::1%25]", "-- fe80::1%25"),
+            ("ssh://[::1]22", "-- ssh://[::1]22"),
+        ] {
+            assert_eq!(Destination::of(url).arguments().join(" "), arguments);
+        }
+    }
 
     #[test]
     fn failures_say_what_helps() {
