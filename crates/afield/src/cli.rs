@@ -423,6 +423,9 @@ pub struct Setup {
     /// Write below DIR, as packages have them: DIR/share, DIR/lib
     #[arg(long, value_name = "DIR")]
     pub prefix: Option<PathBuf>,
+    /// Install only AppArmor profiles that allow user namespaces to afield (Ubuntu 24.04; needs root)
+    #[arg(long)]
+    pub apparmor: bool,
 }
 
 #[derive(Debug, Args)]

@@ -28,14 +28,14 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use thiserror::Error;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::daemon::{self, Idle, Options};
 use crate::session::start;
 use crate::store::Policy;
 use crate::sys::process::{exit_now, place};
 use crate::sys::{clone, signals};
-use crate::{admission, journal, login_scope};
+use crate::{admission, journal, login_scope, logind, shutdown};
 
 /// How long a daemon that nobody needs stays.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -265,18 +265,30 @@ pub struct Way {
 
 /// Carries bytes between the standard streams and a daemon until either is at its end.
 ///
-/// A batch system that wants the machine back signals the processes that it knows: not always the daemon. So `SIGTERM` has that drain, and its homes need this way until they have moved
-/// their guests.
+/// `SIGTERM`, `SIGUSR1` and an announced shutdown drain the daemon, since a batch system may signal only the process that it started.
+/// The bridge itself keeps running: homes need it to move their guests.
 pub fn carry(way: &Way) -> io::Result<()> {
     let Way { stream, daemon } = way;
-    let (notices, daemon) = (signals::block_and_watch(&[libc::SIGTERM])?, *daemon);
+    let daemon = *daemon;
+    // If the daemon has ended, the bridge is about to.
+    let drain = move || drop(signals::kill(daemon, libc::SIGUSR1));
+    let notices = signals::block_and_watch(&[libc::SIGTERM, libc::SIGUSR1])?;
     start("notices", move || {
         let mut polls = [PollFd::new(&notices, PollFlags::IN)];
         if rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, None)).is_ok() {
-            // If it has ended, so does this way.
-            let _ = signals::kill(daemon, libc::SIGUSR1);
+            drain();
         }
     })?;
+    if logind::is_in_login() {
+        start("shutdown", move || match shutdown::await_announcement() {
+            Ok(lock) => {
+                // The shutdown continues when this process exits.
+                std::mem::forget(lock);
+                drain();
+            }
+            Err(error) => debug!("a shutdown will not drain this node: {error}"),
+        })?;
+    }
     let (input, output) = (io::stdin(), io::stdout());
     let to_daemon = stream.try_clone()?;
     start("input", move || {
@@ -339,7 +351,7 @@ pub fn remove_other_versions(program: &Path) {
 }
 
 /// Whether a file is a copy of this program: `node-` and its SHA-256.
-fn is_copy(name: &str) -> bool {
+pub fn is_copy(name: &str) -> bool {
     name.strip_prefix("node-")
         .is_some_and(|hash| hash.len() == 64 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }

@@ -4,6 +4,8 @@
 //! * [`admission`]: which homes, and what they may have.
 //! * [`bridge`]: from a login by ssh to a daemon.
 //! * `login_scope`: has a daemon outlive the login that has started it.
+//! * `shutdown`: drains such a daemon before the machine shuts down.
+//! * [`obstacles`]: why this machine cannot be a node.
 //! * [`session`]: serves one home, in a process of its own.
 //! * `delivery`: hands on what comes from home, in order.
 //! * `world`: the namespaces and mounts a session's guests live in, and its init.
@@ -20,15 +22,16 @@ mod hub;
 pub mod journal;
 mod load;
 mod login_scope;
+mod logind;
 mod moving;
+pub mod obstacles;
 mod server;
 pub mod session;
+mod shutdown;
 mod spawner;
 mod sys;
 mod titles;
 mod world;
-
-pub use world::user_namespaces_wanted;
 
 use afield_door as door;
 use afield_guests as guests;

@@ -124,7 +124,8 @@ impl Spawner {
             Ok(()) => self
                 .admit()
                 .and_then(|seat| self.start((spawn, seekable), channel, seat)),
-            Err(error) => Err(failure(&format!("making the world: {error}"), libc::EIO)),
+            Err(WorldError::Step { step, source }) => Err(failure(step, crate::sys::errno(source))),
+            Err(error) => Err(failure(&error.to_string(), libc::EIO)),
         };
         if let Err(error) = result {
             self.doors.tracer.give(Order::Unexpect { pid: spawn.pid });

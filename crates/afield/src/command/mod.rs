@@ -1,6 +1,7 @@
 //! What each command does.
 
 mod agent;
+mod apparmor;
 mod binders;
 mod coordination;
 mod explain;
@@ -194,6 +195,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 Ok(0)
             }
         },
+        Command::Setup(choice) if choice.apparmor => apparmor::install(choice.prefix.as_deref()),
         Command::Setup(choice) => setup::setup(choice.prefix),
         Command::Version => {
             let (version, protocol) = (env!("CARGO_PKG_VERSION"), afield_link::PROTOCOL);

@@ -13,7 +13,7 @@ use afield_home::runtime::RuntimeDir;
 use afield_home::trust::TrustedNodes;
 use afield_link::secure::Identity;
 use afield_node::admission::AuthorizedHomes;
-use afield_node::user_namespaces_wanted;
+use afield_node::obstacles::Prevents;
 use rustix::process::{Resource, getrlimit};
 
 use super::{Check, Need, Role};
@@ -97,11 +97,10 @@ pub fn all(settings: &Settings) -> Vec<Check> {
                  use of a file",
             )
         },
-        check(
-            Role::Node,
+        calls(
             USER_NAMESPACE,
             || namespaces::enter(0).map(|()| String::new()),
-            user_namespaces_wanted(),
+            "use a kernel with CONFIG_USER_NS",
         ),
     ];
     for (name, flag) in [
@@ -109,72 +108,69 @@ pub fn all(settings: &Settings) -> Vec<Check> {
         ("pid namespace", libc::CLONE_NEWPID),
         ("network namespace", libc::CLONE_NEWNET),
         ("ipc namespace", libc::CLONE_NEWIPC),
-        ("uts namespace", libc::CLONE_NEWUTS),
     ] {
-        checks.push(check(
-            Role::Node,
+        checks.push(calls(
             name,
             move || namespaces::enter(flag).map(|()| String::new()),
             "use a kernel with all namespaces, and raise the limits in /proc/sys/user/",
         ));
     }
     checks.extend([
-        check(Role::Node, "time namespace", time_namespace, "use a kernel with CONFIG_TIME_NS (5.6 or later)"),
-        check(
-            Role::Node,
+        calls("uts namespace", host_name, "use a kernel with CONFIG_UTS_NS"),
+        calls("time namespace", time_namespace, "use a kernel with CONFIG_TIME_NS (5.6 or later)"),
+        calls(
             "chosen pids (clone3 with set_tid)",
             chosen_pid,
             "use Linux 5.9 or later with CONFIG_CHECKPOINT_RESTORE",
         ),
-        check(
-            Role::Node,
+        calls(
             "system call notification (WAIT_KILLABLE_RECV)",
             || notification(false),
-            "use Linux 5.19 or later with CONFIG_SECCOMP_FILTER; inside a container, allow seccomp and pidfd_getfd",
+            "use Linux 5.19 or later with CONFIG_SECCOMP_FILTER",
         ),
-        check(
-            Role::Node,
+        calls(
             "descriptors by notification (ADDFD)",
             || notification(true),
             "use Linux 5.14 or later",
         ),
-        check(Role::Node, "the world's filter", filter, "use Linux 5.19 or later with CONFIG_SECCOMP_FILTER"),
-        check(
-            Role::Node,
+        calls("the world's filter", filter, "use Linux 5.19 or later with CONFIG_SECCOMP_FILTER"),
+        calls(
             "tracing (PTRACE_SEIZE)",
             || traced(true),
-            "set kernel.yama.ptrace_scope to 0 or 1; inside a container, allow ptrace",
+            "set kernel.yama.ptrace_scope to 0 or 1",
         ),
-        check(
-            Role::Node,
+        calls(
             "memory of other processes (process_vm_readv)",
             || traced(false),
             "set kernel.yama.ptrace_scope to 0 or 1, and use a kernel with CONFIG_CROSS_MEMORY_ATTACH",
         ),
-        check(
-            Role::Node,
-            FUSE_DEVICE,
-            fuse_device,
-            "load the module (`modprobe fuse`) and make the device writable (`chmod 666 /dev/fuse`)",
-        ),
-        check(
-            Role::Node,
-            "FUSE mount in a user namespace",
-            fuse_mount,
-            "use Linux 4.18 or later with CONFIG_FUSE_FS; inside a container, allow mount",
-        ),
-        check(
-            Role::Node,
-            "/proc in a user namespace",
-            proc_mount,
-            "unmount what covers parts of /proc (containers do that: --security-opt unmask=ALL)",
-        ),
-        check(
-            Role::Node,
-            "/sys in a user namespace",
-            sys_mount,
-            "unmount what covers parts of /sys (containers do that: --security-opt unmask=ALL)",
-        ),
+        Check {
+            causes: &[Prevents::Fuse],
+            ..check(
+                Role::Node,
+                FUSE_DEVICE,
+                fuse_device,
+                "load the module (`modprobe fuse`) and make the device writable (`chmod 666 /dev/fuse`)",
+            )
+        },
+        Check {
+            causes: &[Prevents::Fuse, Prevents::Calls],
+            ..check(
+                Role::Node,
+                "FUSE mount in a user namespace",
+                fuse_mount,
+                "use Linux 4.18 or later with CONFIG_FUSE_FS",
+            )
+        },
+        Check {
+            causes: &[Prevents::Proc, Prevents::Calls],
+            ..check(
+                Role::Node,
+                "/proc in a user namespace",
+                proc_mount,
+                "mount /proc without restrictions",
+            )
+        },
         check(Role::Node, "open files (RLIMIT_NOFILE)", open_files, "raise the hard limit: `ulimit -Hn 65536`, limits.conf(5)"),
         Check {
             need: Need::Optional,
@@ -196,6 +192,7 @@ fn check(role: Role, name: &'static str, probe: impl FnOnce() -> Verdict + 'stat
         need: Need::Required,
         name,
         probe: Box::new(probe),
+        causes: &[],
         remedy: remedy.to_owned(),
     }
 }
@@ -211,6 +208,14 @@ fn changes() -> Verdict {
         true => "on all mounts".to_owned(),
         false => format!("on all mounts but {}", named.join(", ")),
     })
+}
+
+/// A check of system calls that a node makes.
+fn calls(name: &'static str, probe: impl FnOnce() -> Verdict + 'static, remedy: &str) -> Check {
+    Check {
+        causes: &[Prevents::Calls],
+        ..check(Role::Node, name, probe, remedy)
+    }
 }
 
 /// Names what failed.
@@ -480,14 +485,11 @@ fn proc_mount() -> Verdict {
     })
 }
 
-fn sys_mount() -> Verdict {
-    namespaces::enter(libc::CLONE_NEWNS | libc::CLONE_NEWNET)?;
-    namespaces::make_mounts_private().map_err(failed("making mounts private"))?;
-    let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-    namespaces::mount(c"sysfs", MOUNT_POINT, c"sysfs", flags, c"").map_err(failed("mount"))?;
-    fs::read_dir("/tmp/class")
-        .map(|_| String::new())
-        .map_err(failed("reading the mount"))
+/// Containers' default seccomp profiles allow the namespace and deny this call.
+fn host_name() -> Verdict {
+    namespaces::enter(libc::CLONE_NEWUTS)?;
+    rustix::system::sethostname(b"afield").map_err(|errno| failed("sethostname")(errno.into()))?;
+    Ok(String::new())
 }
 
 fn id_ranges() -> Verdict {

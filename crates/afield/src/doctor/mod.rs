@@ -5,6 +5,7 @@ mod checks;
 use std::fmt;
 use std::time::Duration;
 
+use afield_node::obstacles::{self, Obstacle, Prevents};
 use serde_json::json;
 
 use crate::config::Settings;
@@ -37,8 +38,19 @@ pub struct Check {
     name: &'static str,
     /// Says what it found, or what is missing.
     probe: Box<dyn FnOnce() -> Result<String, String>>,
-    /// What helps.
+    /// The kinds of obstacle that can make it fail, the most specific first.
+    causes: &'static [Prevents],
+    /// What helps if there is no such obstacle.
     remedy: String,
+}
+
+/// Returns the advice for the first of `causes` that is present.
+fn advice_for(causes: &[Prevents], obstacles: &[Obstacle]) -> Option<String> {
+    causes.iter().find_map(|cause| {
+        let present = obstacles.iter().filter(|obstacle| obstacle.prevents == *cause);
+        let advice: Vec<&str> = present.map(|obstacle| obstacle.advice.as_str()).collect();
+        (!advice.is_empty()).then(|| advice.join("; "))
+    })
 }
 
 /// A feature and what was found.
@@ -61,6 +73,7 @@ pub struct Report {
 /// Tries everything. Must be called while the process has one thread.
 pub fn examine(settings: &Settings) -> Report {
     let uname = rustix::system::uname();
+    let obstacles = obstacles::find();
     let findings = checks::all(settings)
         .into_iter()
         .map(|check| Finding {
@@ -68,7 +81,7 @@ pub fn examine(settings: &Settings) -> Report {
             need: check.need,
             name: check.name,
             result: in_child(CHECK_TIME_MAX, check.probe),
-            remedy: check.remedy,
+            remedy: advice_for(check.causes, &obstacles).unwrap_or(check.remedy),
         })
         .collect();
     Report {

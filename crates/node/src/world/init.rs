@@ -60,7 +60,7 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
             .read(true)
             .write(true)
             .open("/dev/fuse")
-            .step("open /dev/fuse (load the fuse module, and let the node's user read and write the device)")?
+            .step("open /dev/fuse")?
             .into())
     };
     let mut devices = Vec::new();

@@ -30,6 +30,7 @@ use thiserror::Error;
 
 use self::ending::SessionEnd;
 use crate::door::segments::Segments;
+use crate::obstacles;
 use crate::sys::{clone, credentials, namespaces, process, sockets};
 
 use crate::fs::coherent::notifier::Notices;
@@ -55,6 +56,26 @@ pub enum WorldError {
     /// A process on the way died without a word.
     #[error("the world's init died while it was being set up")]
     Died,
+}
+
+impl WorldError {
+    /// Adds the settings that can explain a step that was denied. Runs in the session, outside the sandbox.
+    fn with_advice(self) -> Self {
+        use libc::{EACCES, EINVAL, ENODEV, ENOENT, ENOSPC, ENOSYS, ENXIO, EPERM};
+        let Self::Step { mut step, source } = self else {
+            return self;
+        };
+        if [EPERM, EACCES, ENOSYS, ENOENT, ENODEV, ENXIO, ENOSPC, EINVAL]
+            .contains(&crate::sys::errno(&source))
+        {
+            let advice: Vec<String> = obstacles::find().into_iter().map(|found| found.advice).collect();
+            step = match advice.is_empty() {
+                true => format!("{step} (`afield doctor` on the node says more)"),
+                false => format!("{step} ({})", advice.join("; ")),
+            };
+        }
+        Self::Step { step, source }
+    }
 }
 
 pub(crate) trait Step<T> {
@@ -99,14 +120,16 @@ impl World {
     /// Returns when init is about to mount: from then on the FUSE device must be served. Whether the mounting went
     /// well is told by [`World::wait_until_mounted`].
     pub fn create(hello: &Hello) -> Result<Self, WorldError> {
+        Self::start_init(hello).map_err(WorldError::with_advice)
+    }
+
+    fn start_init(hello: &Hello) -> Result<Self, WorldError> {
         let session = std::process::id();
         let (ours, theirs) = UnixStream::pair().step("socketpair")?;
         sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
         let (session_end, life, telling) = SessionEnd::new()?;
-        let stage = clone::fork_with(libc::CLONE_NEWUSER as u64, libc::SIGCHLD, None).step(format!(
-            "clone into a user namespace (that machine's owner can allow it: {})",
-            user_namespaces_wanted()
-        ))?;
+        let stage = clone::fork_with(libc::CLONE_NEWUSER as u64, libc::SIGCHLD, None)
+            .step("clone into a user namespace")?;
         if stage == 0 {
             drop((ours, life, telling));
             let code = match init::stage(hello, session, theirs, session_end) {
@@ -177,7 +200,7 @@ impl World {
         let mut tag = [0; 1];
         self.commands.read_exact(&mut tag).map_err(|_| WorldError::Died)?;
         if tag[0] != b'R' {
-            return Err(read_failure(&mut self.commands));
+            return Err(read_failure(&mut self.commands).with_advice());
         }
         mounts::read_report(&mut self.commands).map_err(|_| WorldError::Died)
     }
@@ -328,20 +351,6 @@ fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
         fs::write(format!("{proc}/gid_map"), format!("{} {gid} 1", hello.gid)).step("gid_map")?;
     }
     Ok(Ids::Single)
-}
-
-/// What is to be done where user namespaces cannot be made.
-pub fn user_namespaces_wanted() -> &'static str {
-    let value = |path| -> Option<u64> { fs::read_to_string(path).ok()?.trim().parse().ok() };
-    if value("/proc/sys/user/max_user_namespaces") == Some(0) {
-        "sysctl -w user.max_user_namespaces=15000"
-    } else if value("/proc/sys/kernel/unprivileged_userns_clone") == Some(0) {
-        "sysctl -w kernel.unprivileged_userns_clone=1"
-    } else if value("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == Some(1) {
-        "sysctl -w kernel.apparmor_restrict_unprivileged_userns=0, or an AppArmor profile that allows userns to afield"
-    } else {
-        "use a kernel with CONFIG_USER_NS; inside a container, allow unshare and writing of uid_map"
-    }
 }
 
 /// Enters a stage of its own time: clocks as they are at home.

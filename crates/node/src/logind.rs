@@ -1,0 +1,69 @@
+//! Queries to systemd-logind, through `busctl`.
+
+use std::io;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Service, object path and interface of logind itself.
+pub const MANAGER: [&str; 3] = [
+    "org.freedesktop.login1",
+    "/org/freedesktop/login1",
+    "org.freedesktop.login1.Manager",
+];
+
+/// Service, object path and interface of the calling user.
+pub const USER: [&str; 3] = [
+    "org.freedesktop.login1",
+    "/org/freedesktop/login1/user/self",
+    "org.freedesktop.login1.User",
+];
+
+/// Whether this process belongs to a login that logind manages.
+pub fn is_in_login() -> bool {
+    Path::new("/run/systemd/system").exists()
+        && std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| is_of_login(&groups))
+}
+
+/// Whether one of these control groups is a login's scope, such as `session-7.scope`.
+fn is_of_login(groups: &str) -> bool {
+    let mut units = groups.lines().filter_map(|line| line.rsplit('/').next());
+    units.any(|unit| unit.starts_with("session-") && unit.ends_with(".scope"))
+}
+
+/// Reads a boolean property.
+pub fn is_true(object: [&str; 3], property: &str) -> io::Result<bool> {
+    let value = busctl(&[&["get-property"], &object[..], &[property]].concat())?;
+    Ok(value == "b true")
+}
+
+/// Runs `busctl` and returns its output, or its message as the error.
+pub fn busctl(arguments: &[&str]) -> io::Result<String> {
+    let mut command = Command::new("busctl");
+    let output = command
+        .arg("--timeout=5")
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    match output.status.success() {
+        true => Ok(text(&output.stdout)),
+        false => Err(io::Error::other(text(&output.stderr))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_is_known_by_its_scope() {
+        assert!(is_of_login("0::/user.slice/user-1000.slice/session-7.scope\n"));
+        assert!(is_of_login(
+            "2:pids:/x\n1:name=systemd:/user.slice/user-0.slice/session-c1.scope\n"
+        ));
+        assert!(!is_of_login(
+            "0::/user.slice/user-1000.slice/user@1000.service/app.slice/afield-node-9.scope\n"
+        ));
+        assert!(!is_of_login("0::/\n"));
+    }
+}

@@ -1,0 +1,139 @@
+//! Delays a shutdown until a login's jobs have left.
+//!
+//! At shutdown systemd ends logins, and with them the connection to home, before the daemon could move anything. A delay lock makes
+//! logind announce the shutdown and wait up to `InhibitDelayMaxSec`. logind grants the lock to ordinary users only where polkit runs.
+//!
+//! The D-Bus connection only holds the lock and wakes this thread. No message is parsed: after each one, `busctl` asks logind whether a
+//! shutdown has begun, so another user's forged signal has no effect.
+//!
+//! # References
+//! org.freedesktop.login1(5); the D-Bus specification, "Message Protocol"
+
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use crate::logind;
+use crate::sys::sockets::receive_with;
+
+const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
+
+/// Longest wait for the bus to accept this user.
+const AUTHENTICATION_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Shortest time between two queries, which bounds the work that other users' messages can cause.
+const QUERY_PERIOD: Duration = Duration::from_millis(100);
+
+/// Destination, object path and interface of a method call.
+type Target = [&'static str; 3];
+
+const BUS: Target = [
+    "org.freedesktop.DBus",
+    "/org/freedesktop/DBus",
+    "org.freedesktop.DBus",
+];
+
+/// Blocks until logind announces a shutdown. Returns the delay lock, if it was granted.
+pub fn await_announcement() -> io::Result<Option<OwnedFd>> {
+    let mut bus = connect()?;
+    let rule = "type='signal',sender='org.freedesktop.login1',member='PrepareForShutdown'";
+    let lock = [
+        "shutdown",
+        "afield",
+        "Moving processes to other machines",
+        "delay",
+    ];
+    bus.write_all(&method_call(1, BUS, "Hello", &[]))?;
+    bus.write_all(&method_call(2, BUS, "AddMatch", &[rule]))?;
+    bus.write_all(&method_call(3, logind::MANAGER, "Inhibit", &lock))?;
+    let mut granted = None;
+    loop {
+        let received = receive_with(&bus, &mut [0; 4096])?;
+        if received.count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        granted = granted.or(received.descriptor);
+        if logind::is_true(logind::MANAGER, "PreparingForShutdown")? {
+            return Ok(granted);
+        }
+        std::thread::sleep(QUERY_PERIOD);
+    }
+}
+
+/// Connects to the system bus as this user, with descriptor passing.
+fn connect() -> io::Result<UnixStream> {
+    let mut bus = UnixStream::connect(SYSTEM_BUS)?;
+    bus.set_read_timeout(Some(AUTHENTICATION_TIME_MAX))?;
+    bus.write_all(b"\0AUTH EXTERNAL\r\nDATA\r\nNEGOTIATE_UNIX_FD\r\n")?;
+    let mut replies = Vec::new();
+    while !replies.ends_with(b"AGREE_UNIX_FD\r\n") {
+        let mut byte = [0];
+        bus.read_exact(&mut byte)?;
+        replies.extend(byte);
+        if replies.len() > 256 {
+            return Err(io::Error::other("the system bus refuses this user"));
+        }
+    }
+    bus.write_all(b"BEGIN\r\n")?;
+    bus.set_read_timeout(None)?;
+    Ok(bus)
+}
+
+/// Encodes a method call whose arguments are all strings.
+fn method_call(
+    serial: u32,
+    [destination, path, interface]: Target,
+    member: &str,
+    arguments: &[&str],
+) -> Vec<u8> {
+    fn align(bytes: &mut Vec<u8>, boundary: usize) {
+        bytes.resize(bytes.len().next_multiple_of(boundary), 0);
+    }
+    fn string(bytes: &mut Vec<u8>, text: &str) {
+        align(bytes, 4);
+        bytes.extend((text.len() as u32).to_le_bytes());
+        bytes.extend(text.bytes().chain([0]));
+    }
+    let mut body = Vec::new();
+    arguments.iter().for_each(|argument| string(&mut body, argument));
+    // Each header field is its code, the signature of its value, and the value.
+    let mut fields = vec![8, 1, b'g', 0, arguments.len() as u8];
+    fields.extend(arguments.iter().map(|_| b's').chain([0]));
+    for (code, kind, value) in [
+        (1, b'o', path),
+        (2, b's', interface),
+        (3, b's', member),
+        (6, b's', destination),
+    ] {
+        align(&mut fields, 8);
+        fields.extend([code, 1, kind, 0]);
+        string(&mut fields, value);
+    }
+    // Little-endian, a method call, no flags, version 1.
+    let mut message = vec![b'l', 1, 0, 1];
+    for number in [body.len() as u32, serial, fields.len() as u32] {
+        message.extend(number.to_le_bytes());
+    }
+    message.extend(fields);
+    align(&mut message, 8);
+    message.extend(body);
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_are_aligned() {
+        let expected = b"l\x01\0\x01\x0e\0\0\0\x07\0\0\0\x42\0\0\0\
+                         \x08\x01g\0\x02ss\0\
+                         \x01\x01o\0\x02\0\0\0/p\0\0\0\0\0\0\
+                         \x02\x01s\0\x01\0\0\0i\0\0\0\0\0\0\0\
+                         \x03\x01s\0\x01\0\0\0M\0\0\0\0\0\0\0\
+                         \x06\x01s\0\x01\0\0\0d\0\0\0\0\0\0\0\
+                         \x01\0\0\0a\0\0\0\x01\0\0\0b\0";
+        assert_eq!(method_call(7, ["d", "/p", "i"], "M", &["a", "b"]), expected);
+    }
+}
