@@ -15,7 +15,7 @@ const FUSE_NUMBERS: (u32, u32) = (10, 229);
 
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// What an obstacle prevents.
+/// The operation that an obstacle prevents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prevents {
     /// Opening `/dev/fuse`.
@@ -29,7 +29,7 @@ pub enum Prevents {
 /// A setting that has to change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
-    /// What fails because of it.
+    /// The operation that fails because of this setting.
     pub prevents: Prevents,
     /// The cause and the remedy.
     pub advice: String,

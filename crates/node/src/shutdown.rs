@@ -19,7 +19,7 @@ use crate::sys::sockets::receive_with;
 
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 
-/// Longest wait for the bus to accept this user.
+/// Maximum wait for the bus to accept this user.
 const AUTHENTICATION_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Shortest time between two queries, which bounds the work that other users' messages can cause.

@@ -40,7 +40,7 @@ pub struct Check {
     probe: Box<dyn FnOnce() -> Result<String, String>>,
     /// The kinds of obstacle that can make it fail, the most specific first.
     causes: &'static [Prevents],
-    /// What helps if there is no such obstacle.
+    /// The remedy to show if none of `causes` is present.
     remedy: String,
 }
 

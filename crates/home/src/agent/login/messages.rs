@@ -16,7 +16,7 @@ const LINES_MAX: usize = 64;
 /// Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Longest wait for the end of standard error after the command has closed its output.
+/// Maximum wait for the end of standard error after the command has closed its output.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A bounded log, shared with the thread that reads standard error.

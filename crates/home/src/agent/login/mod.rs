@@ -40,7 +40,7 @@ use program::Program;
 /// Before each of the script's lines.
 const MARK: &str = "afield-bootstrap ";
 
-/// Longest wait for each of the script's lines. The first line of a command that a client waits for has no limit.
+/// Maximum wait for each of the script's lines. The first line of a command that a client waits for has no limit.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How often a pending login shows new messages and checks that it is still wanted.
