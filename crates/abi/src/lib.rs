@@ -7,4 +7,5 @@ pub mod filter;
 pub mod fuse;
 pub mod siginfo;
 pub mod sockets;
+pub mod state;
 pub mod syscalls;

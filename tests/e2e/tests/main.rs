@@ -38,6 +38,7 @@ mod shell;
 mod sockets;
 mod spread;
 mod start;
+mod state;
 mod terminals;
 mod trees;
 mod trust;

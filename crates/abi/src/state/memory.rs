@@ -1,0 +1,7 @@
+//! State of address spaces and private mappings.
+
+use super::CARRIED;
+
+rows! {
+    HEAP: CARRIED, "a heap", "";
+}

@@ -1,0 +1,203 @@
+//! Tests each row of the state table on each route, with the probes in `programs/state_AREA.c`.
+//!
+//! The move must succeed or be refused as the row says, and in both cases the probe must print what it prints natively.
+//! `AFIELD_E2E_ROWS=A,B` selects the probes whose names contain one of these words.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
+use afield_e2e::{Arena, Ended, Job, Mode, Pace, Place, Running, rounds, skip};
+use rustix::process::{Pid, Signal, getuid, kill_process};
+
+/// How a probe ends when `OPTIONAL` fails.
+const UNSUPPORTED: Ended = Ended::Exit(77);
+/// How a probe ends when `MUST` fails.
+const SETUP_FAILED: Ended = Ended::Exit(99);
+const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
+
+macro_rules! areas {
+    ($($area:ident),*) => {
+        const _: () = assert!([$(stringify!($area)),*].len() == AREAS.len());
+        $(mod $area {
+            const PROGRAM: &str = concat!("state_", stringify!($area));
+
+            #[test]
+            fn user() {
+                super::check_area(stringify!($area), PROGRAM, true);
+            }
+
+            #[test]
+            fn root() {
+                super::check_area(stringify!($area), PROGRAM, false);
+            }
+        })*
+    };
+}
+
+areas!(process, memory, shared, descriptors);
+
+#[test]
+fn documentation_is_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/state.md");
+    if std::env::var_os("AFIELD_E2E_UPDATE").is_some() {
+        std::fs::write(path, markdown()).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == markdown(),
+        "docs/state.md differs from the table: run this test with AFIELD_E2E_UPDATE=1"
+    );
+}
+
+fn row_name(probe: &str) -> &str {
+    probe.split_once("__").map_or(probe, |(row, _)| row)
+}
+
+/// Runs an area's probes as an ordinary user, or those that need root as root. In the long run root runs all of them.
+fn check_area(area: &str, program: &'static str, user: bool) {
+    let mode = Mode {
+        place: Place::Tcp,
+        user,
+    };
+    if !mode.is_wanted(program) {
+        return;
+    }
+    if !user && !getuid().is_root() {
+        return skip(program, "needs root");
+    }
+    let rows = AREAS.iter().find(|known| known.name == area).unwrap().rows;
+    let mut arena = Arena::new(mode);
+    arena.install_program(program);
+    let mut job = Job::new(PROBE_TIME_MAX);
+    job.arguments.push(arena.bin().join(program).into());
+    let list = arena.run(&job).output();
+    let mut probes: Vec<_> = list.lines().filter_map(|line| line.split_once(' ')).collect();
+    let probed: BTreeSet<_> = probes.iter().map(|(name, _)| row_name(name)).collect();
+    let listed: BTreeSet<_> = rows.iter().map(|row| row.name).collect();
+    let unmatched: Vec<_> = listed.symmetric_difference(&probed).collect();
+    assert!(
+        unmatched.is_empty(),
+        "rows without a probe, or probes without a row: {unmatched:?}"
+    );
+
+    let selection = std::env::var("AFIELD_E2E_ROWS").unwrap_or_default();
+    probes.retain(|(name, _)| selection.split(',').any(|word| name.contains(word)));
+    probes.retain(|&(_, needs)| {
+        if needs == "root" {
+            !user
+        } else {
+            rounds(user, true)
+        }
+    });
+    arena.start_node();
+    arena.start_more_nodes(1);
+    let mut failures = Vec::new();
+    for (name, _) in probes {
+        let row = rows.iter().find(|row| row.name == row_name(name)).unwrap();
+        let mut job = job.clone();
+        job.arguments.push(name.into());
+        let native = run(&arena, job.clone(), None);
+        if native.ended == UNSUPPORTED {
+            eprintln!("{name} is skipped on this machine: {}", native.output);
+            continue;
+        }
+        if native.ended != Ended::Exit(0) || native.output.is_empty() {
+            failures.push(format!("{name} natively: {}\n{}", native.ended, native.output));
+            continue;
+        }
+        for route in Route::ALL {
+            if let Err(why) = check_route(&arena, &job, row, route, &native) {
+                failures.push(format!("{name}, {route:?}: {why}"));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    arena.expect_clean();
+}
+
+fn check_route(arena: &Arena, job: &Job, row: &Row, route: Route, native: &Trial) -> Result<(), String> {
+    let expected = row.outcome(route);
+    if (route, expected) == (Route::HomeToNode, Outcome::Impossible) {
+        // The probe runs natively, but what it sets up there is not this row's state.
+        return Ok(());
+    }
+    let Trial { moved, output, ended } = run(arena, job.clone(), Some(route));
+    match (expected, &moved) {
+        (Outcome::Impossible, None) if [SETUP_FAILED, UNSUPPORTED].contains(&ended) => return Ok(()),
+        (Outcome::Carried, Some(Ok(()))) => {}
+        // The second text is that of a refusal that was retried until the time ran out.
+        (Outcome::Refused, Some(Err(why))) if why.contains(row.what) && !why.contains("not possible for") => {
+        }
+        _ => return Err(format!("expected {expected:?}, got {moved:?}; {ended}\n{output}")),
+    }
+    match (ended, &output) == (native.ended, &native.output) {
+        true => Ok(()),
+        false => Err(format!("{ended}\n{output}--- natively:\n{}", native.output)),
+    }
+}
+
+/// The result of one run of a probe.
+struct Trial {
+    /// The result of `afield move`, if it was run.
+    moved: Option<Result<(), String>>,
+    output: String,
+    ended: Ended,
+}
+
+/// Runs a probe and moves it along a route, or runs it natively.
+fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
+    if matches!(route, Some(Route::NodeToNode | Route::NodeToHome)) {
+        let prefix = arena.afield(&["run", "--stay", "--on", &arena.node_address(), "--"]);
+        job.arguments.splice(..0, prefix.arguments);
+    }
+    let running = arena.start(&job);
+    let moved = await_request(&running).and_then(|(target, requester)| {
+        let moved = route.map(|route| {
+            let place = if route == Route::NodeToHome {
+                "home"
+            } else {
+                "node2"
+            };
+            let mut command = arena.afield(&["move", &target, place]);
+            command.timeout = PROBE_TIME_MAX;
+            let outcome = arena.run(&command);
+            match outcome.ended {
+                Ended::Exit(0) => Ok(()),
+                _ => Err(outcome.message()),
+            }
+        });
+        // If the move has killed the probe, its exit status shows that.
+        let _ = kill_process(requester, Signal::POWER);
+        moved
+    });
+    let outcome = running.wait();
+    let printed = outcome.output();
+    let observed: String = printed
+        .split_inclusive('\n')
+        .filter(|line| !line.starts_with('@'))
+        .collect();
+    Trial {
+        moved,
+        output: observed + &outcome.message() + &outcome.trouble.join("\n"),
+        ended: outcome.ended,
+    }
+}
+
+/// Waits for a probe's request: the process to move, and the one to signal afterwards.
+fn await_request(running: &Running) -> Option<(String, Pid)> {
+    let deadline = Instant::now() + PROBE_TIME_MAX;
+    let mut pace = Pace::new();
+    while running.is_alive() && Instant::now() < deadline {
+        let output = running.output_so_far();
+        let output = String::from_utf8_lossy(&output);
+        let request = output
+            .split_once("@move ")
+            .and_then(|(_, rest)| rest.split_once('\n'));
+        if let Some((line, _)) = request {
+            let (target, requester) = line.split_once(' ')?;
+            return Some((target.to_owned(), Pid::from_raw(requester.parse().ok()?)?));
+        }
+        pace.pause();
+    }
+    None
+}
