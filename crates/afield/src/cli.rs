@@ -423,7 +423,7 @@ pub struct Setup {
     /// Write below DIR, as packages have them: DIR/share, DIR/lib
     #[arg(long, value_name = "DIR")]
     pub prefix: Option<PathBuf>,
-    /// Install only the AppArmor profiles for Ubuntu 24.04 (needs root)
+    /// Install only the AppArmor profile for Ubuntu 24.04 (needs root)
     #[arg(long)]
     pub apparmor: bool,
 }

@@ -351,7 +351,7 @@ pub fn remove_other_versions(program: &Path) {
 }
 
 /// Whether a file is a copy of this program: `node-` and its SHA-256.
-pub fn is_copy(name: &str) -> bool {
+fn is_copy(name: &str) -> bool {
     name.strip_prefix("node-")
         .is_some_and(|hash| hash.len() == 64 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }

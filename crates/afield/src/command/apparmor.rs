@@ -1,93 +1,157 @@
-//! `afield setup --apparmor`: profiles that exempt afield from Ubuntu's restriction of unprivileged user namespaces.
+//! Exempts afield from Ubuntu's restriction of unprivileged user namespaces.
+//!
+//! AppArmor attaches profiles by path, and afield usually lives where its user could put any other program. So `afield setup --apparmor`
+//! copies it to a directory that only root can write, and the profile names that directory. Commands that create user namespaces
+//! execute the copy of their own build.
 
+use std::fs::{self, Permissions};
+use std::hash::{DefaultHasher, Hasher};
 use std::io::{self, Write};
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-
-use afield_node::bridge;
 
 use super::output;
 use crate::failure::{Failure, plain};
 
-/// Where a login copies this program by default, as an AppArmor pattern.
-const COPIES_DIRECTORY: &str = "@{HOME}/.cache/afield";
+/// Holds a subdirectory for each exempt build.
+const COPIES: &str = "/opt/afield/apparmor";
 
-/// Matches the copies of all versions.
-const COPY_NAME: &str = "node-[0-9a-f]*";
+const PROFILES: &str = "/etc/apparmor.d";
 
-/// Loads the profiles and installs them. With a prefix, only writes them below it.
-pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
-    if prefix.is_none() && !rustix::process::geteuid().is_root() {
-        return Err(Failure::own(
-            "only root can load an AppArmor profile: run this command with sudo",
-        ));
+const HEADER: &str = "# Written by `afield setup --apparmor`. Allows user namespaces and confines nothing.\n";
+
+/// Profiles of earlier versions, which matched paths that users can write.
+const OBSOLETE_PROFILES: [&str; 2] = ["afield-node", "afield-node-cache"];
+
+fn profile() -> String {
+    format!(
+        "{HEADER}\
+         abi <abi/4.0>,\n\
+         include <tunables/global>\n\n\
+         profile afield {COPIES}/*/afield flags=(unconfined) {{\n  \
+           userns,\n  \
+           include if exists <local/afield>\n\
+         }}\n"
+    )
+}
+
+/// Returns the path of the exempt copy of `program`. The hash need not resist attacks, since only root creates copies.
+fn copy_of(program: &[u8]) -> String {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(program);
+    format!("{COPIES}/{:016x}/afield", hasher.finish())
+}
+
+/// Executes the exempt copy of this build with the same arguments. Returns if there is none, or if this process is that copy.
+pub fn use_exempt_copy() {
+    if is_exempt_copy() || !Path::new(COPIES).exists() {
+        return;
     }
-    let program = std::env::current_exe().map_err(|error| Failure::own(plain(&error)))?;
-    let directory = prefix.unwrap_or(Path::new("/")).join("etc/apparmor.d");
-    for (name, text) in profiles(&program) {
-        // A profile that the parser rejects must not be installed: it would fail apparmor.service at every boot.
-        if prefix.is_none() {
-            load(&text)?;
+    if let (Ok(path), Ok(program)) = (std::env::current_exe(), fs::read("/proc/self/exe")) {
+        let copy = copy_of(&program);
+        // Even a failed `exec` resets the disposition of SIGPIPE.
+        if Path::new(&copy).exists() {
+            // On failure, the error that the restriction causes names the remedy.
+            let _ = Command::new(copy)
+                .arg0(path)
+                .args(std::env::args_os().skip(1))
+                .exec();
         }
-        let path = directory.join(name);
-        let written = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&path, text));
-        written.map_err(|error| Failure::own(format!("{}: {}", path.display(), plain(&error))))?;
+    }
+}
+
+fn is_exempt_copy() -> bool {
+    fs::canonicalize(COPIES)
+        .is_ok_and(|copies| std::env::current_exe().is_ok_and(|path| path.starts_with(copies)))
+}
+
+/// Returns the path of this program before [`use_exempt_copy`].
+pub fn original_program() -> io::Result<PathBuf> {
+    match std::env::args_os().next() {
+        Some(path) if is_exempt_copy() => Ok(path.into()),
+        _ => std::env::current_exe(),
+    }
+}
+
+/// Installs the copy and the profile, and loads the profile. With a prefix, only writes the files below it.
+pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
+    let program = fs::read("/proc/self/exe").map_err(|error| Failure::own(plain(&error)))?;
+    let copy = copy_of(&program);
+    if prefix.is_none() {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Failure::own(
+                "only root can load an AppArmor profile: run this command with sudo",
+            ));
+        }
+        check_owners(Path::new(&copy))?;
+        // A profile that the parser rejects must not be installed: it would fail apparmor.service at every boot.
+        run_parser("--replace", &profile())?;
+        remove_obsolete_profiles()?;
+    }
+    // All users must be able to reach the copy.
+    rustix::process::umask(0o022.into());
+    for (path, contents, mode) in [
+        (copy, program, 0o755),
+        (format!("{PROFILES}/afield"), profile().into_bytes(), 0o644),
+    ] {
+        let path = prefix
+            .unwrap_or(Path::new("/"))
+            .join(path.trim_start_matches('/'));
+        replace(&path, &contents, mode).map_err(|error| failed(&path, &error))?;
         output(&format!("{}\n", path.display()))?;
     }
     Ok(0)
 }
 
-/// Returns the name and text of each profile. They are separate files, so running this from a login's copy keeps the profile of an
-/// installed afield.
-fn profiles(program: &Path) -> Vec<(&'static str, String)> {
-    let mut profiles = vec![profile("afield-node", &format!("{COPIES_DIRECTORY}/{COPY_NAME}"))];
-    let name = program.file_name().unwrap_or_default().to_string_lossy();
-    match program.parent() {
-        Some(directory) if bridge::is_copy(&name) => {
-            if !is_default_cache(directory) {
-                let pattern = format!("{}/{COPY_NAME}", literal(directory));
-                profiles.push(profile("afield-node-cache", &pattern));
-            }
-        }
-        _ => profiles.push(profile("afield", &literal(program))),
-    }
-    profiles
+fn failed(path: &Path, error: &io::Error) -> Failure {
+    Failure::own(format!("{}: {}", path.display(), plain(error)))
 }
 
-/// Whether [`COPIES_DIRECTORY`] matches this directory with the stock value of `@{HOME}`. Two profiles must not match one program.
-fn is_default_cache(directory: &Path) -> bool {
-    let home = directory.ancestors().nth(2);
-    directory.ends_with(".cache/afield")
-        && home.is_some_and(|home| home == Path::new("/root") || home.parent() == Some(Path::new("/home")))
-}
-
-/// Escapes a path for AppArmor, so that no byte of it is taken for a pattern or for syntax.
-fn literal(path: &Path) -> String {
-    let escape = |&byte: &u8| match byte.is_ascii_alphanumeric() || b"/._-".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("\\x{byte:02x}"),
+/// Fails if another user than root could put a program at `path`, or if the profile would not match it.
+fn check_owners(path: &Path) -> Result<(), Failure> {
+    // A symbolic link has mode 0777.
+    let is_open = |part: &&Path| {
+        fs::symlink_metadata(part).is_ok_and(|found| found.uid() != 0 || found.mode() & 0o022 != 0)
     };
-    path.as_os_str().as_encoded_bytes().iter().map(escape).collect()
+    match path.ancestors().find(is_open) {
+        Some(part) => Err(Failure::own(format!(
+            "{} must belong to root, be writable only by root, and not be a symbolic link: the profile exempts programs by their path",
+            part.display()
+        ))),
+        None => Ok(()),
+    }
 }
 
-fn profile(name: &'static str, pattern: &str) -> (&'static str, String) {
-    let text = format!(
-        "# Written by `afield setup --apparmor`. Allows user namespaces and confines nothing.\n\
-         abi <abi/4.0>,\n\
-         include <tunables/global>\n\n\
-         profile {name} {pattern} flags=(unconfined) {{\n  \
-           userns,\n  \
-           include if exists <local/{name}>\n\
-         }}\n"
-    );
-    (name, text)
+/// Writes a file atomically, since a node may be executing it.
+fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let partial = path.with_file_name(".afield.new");
+    fs::write(&partial, contents)?;
+    fs::set_permissions(&partial, Permissions::from_mode(mode))?;
+    fs::rename(partial, path)
 }
 
-/// Loads a profile into the kernel, replacing one of the same name.
-fn load(profile: &str) -> Result<(), Failure> {
+fn remove_obsolete_profiles() -> Result<(), Failure> {
+    for name in OBSOLETE_PROFILES {
+        let path = Path::new(PROFILES).join(name);
+        if let Ok(text) = fs::read_to_string(&path)
+            && text.starts_with(HEADER)
+        {
+            // This fails if the profile is not loaded.
+            let _ = run_parser("--remove", &text);
+            fs::remove_file(&path).map_err(|error| failed(&path, &error))?;
+        }
+    }
+    Ok(())
+}
+
+/// Loads a profile into the kernel, or removes it.
+fn run_parser(action: &str, profile: &str) -> Result<(), Failure> {
     let run = || {
         let mut parser = Command::new("apparmor_parser")
-            .args(["--replace", "--skip-cache"])
+            .args([action, "--skip-cache"])
             .stdin(Stdio::piped())
             .spawn()?;
         if let Some(mut input) = parser.stdin.take() {
@@ -105,28 +169,4 @@ fn load(profile: &str) -> Result<(), Failure> {
     Err(Failure::own(format!(
         "{why}: the profile needs AppArmor 4, and is of use only where kernel.apparmor_restrict_unprivileged_userns is 1"
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn attachments(program: &str) -> Vec<String> {
-        let profiles = profiles(Path::new(program)).into_iter();
-        let attachment = |(_, text): (_, String)| {
-            assert!(text.contains("\n  userns,\n"), "{text}");
-            let line = text.lines().find(|line| line.starts_with("profile "));
-            line.unwrap().split(' ').nth(2).unwrap().to_owned()
-        };
-        profiles.map(attachment).collect()
-    }
-
-    #[test]
-    fn profiles_cover_the_program_and_its_copies() {
-        let copies = "@{HOME}/.cache/afield/node-[0-9a-f]*";
-        assert_eq!(attachments("/opt/a b/afield"), [copies, "/opt/a\\x20b/afield"]);
-        let copy = |directory| attachments(&format!("{directory}/afield/node-{:064}", 0));
-        assert_eq!(copy("/home/me/.cache"), [copies]);
-        assert_eq!(copy("/scratch"), [copies, "/scratch/afield/node-[0-9a-f]*"]);
-    }
 }

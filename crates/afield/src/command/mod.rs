@@ -117,6 +117,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Top => top::top(&options),
         Command::Nodes(choice) => nodes::nodes(&choice, &options),
         Command::Node(node) => {
+            apparmor::use_exempt_copy();
             options.log = node.log;
             let settings = Settings::load(&options)?;
             if let Some(NodeCommand::Drain { no_wait }) = node.command {
@@ -144,6 +145,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Key(choice) => key::key(&Settings::load(&options)?, choice.fingerprint),
         Command::Trust(choice) => trust::trust(&Settings::load(&options)?, choice),
         Command::Doctor(choice) => {
+            apparmor::use_exempt_copy();
             let report = doctor::examine(&Settings::load(&options)?);
             output(&if choice.json {
                 report.json()

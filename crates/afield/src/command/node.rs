@@ -11,7 +11,7 @@ use afield_node::drain::{self, Mark};
 use afield_node::store::Policy;
 use afield_node::{daemon, journal, session};
 
-use super::{become_daemon, output};
+use super::{apparmor, become_daemon, output};
 use crate::config::Settings;
 use crate::failure::{Failure, plain};
 use crate::sys;
@@ -123,7 +123,7 @@ fn cross(
     if let Some(word) = apart {
         name = format!("{name}-{word}");
     }
-    let program = std::env::current_exe()?;
+    let program = apparmor::original_program()?;
     let grace = Duration::from_secs(settings.grace_seconds.value);
     let bridge = Bridge::at(bridge::directory_of(&program, &name), keeping(settings))?;
     let way = bridge.reach(&identity, &name, grace, home)?;
