@@ -94,7 +94,7 @@ fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -
 }
 
 /// What `setfsuid` and `setfsgid` return where nothing changes: the id that there is.
-fn file_id(tid: i32, number: u32) -> Option<u32> {
+pub(super) fn file_id(tid: i32, number: u32) -> Option<u32> {
     let kind = if number == nr::SETFSUID { "uid" } else { "gid" };
     let (status, map) = read(tid, kind)?;
     inside(&map, *ids_of(&status, kind)?.last()?)

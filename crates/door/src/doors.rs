@@ -1,5 +1,6 @@
 //! What the threads that answer guests' notified calls share.
 
+use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -39,6 +40,8 @@ pub struct Doors {
     pub circuits: Circuits,
     /// Numbers of their shared memory.
     pub(crate) segments: Segments,
+    /// The directory of their POSIX message queues, if the kernel has such queues.
+    pub(crate) queues: Option<OwnedFd>,
     /// They may compute on some of the node's CPUs only.
     pub(crate) has_cpu_limit: bool,
     /// To the memory thread.
@@ -52,6 +55,7 @@ impl Doors {
         mount: impl FnOnce(Box<dyn Session>) -> Shared,
         orders: Orders,
         segments: Segments,
+        queues: Option<OwnedFd>,
         has_cpu_limit: bool,
         memory: Sender<MemoryTask>,
     ) -> Arc<Self> {
@@ -67,6 +71,7 @@ impl Doors {
                 promotions: Promotions::default(),
                 circuits: Circuits::default(),
                 segments,
+                queues,
                 has_cpu_limit,
                 memory: Mutex::new(memory),
             }

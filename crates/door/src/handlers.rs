@@ -190,6 +190,7 @@ impl Door {
             Handler::Mapping => self.map(call)?,
             Handler::MessageQueue => self.notify_of_message(call)?,
             Handler::Offset => self.seek(notification, tid, pid)?,
+            Handler::QueueAccess => self.access_queue(call)?,
             Handler::Readiness => self.watch_readiness(call)?,
             Handler::Segment => {
                 let go_on = || self.answer(notification.id, Answer::Continue);

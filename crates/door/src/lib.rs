@@ -30,6 +30,7 @@ mod mounted;
 pub mod notify;
 mod paths;
 mod questions;
+pub mod queue_access;
 mod queues;
 pub mod segments;
 mod signal_checks;

@@ -400,7 +400,7 @@ pub enum HandleOp {
     /// The agent keeps a copy of the object for guests that get a descriptor of it from another guest, until
     /// [`released`](crate::control::Home::released). Reply: 0.
     Share = 18,
-    /// `fcntl` with command `argument` (those about the receiver of signals, and seals) and the number in `offset`, or `size` bytes of
+    /// `fcntl` with command `argument` (those about the receiver of signals, seals and a pipe's capacity) and the number in `offset`, or `size` bytes of
     /// memory which are the data. Reply: result, the memory.
     Control = 19,
     /// `setsockopt` of a packet filter: level in the upper and name in the lower half of `argument`; the data are the
@@ -419,6 +419,8 @@ pub enum HandleOp {
     Seal = 25,
     /// Open the file behind the object once more, with the flags in `offset`: the new open file gets the handle in `argument`. Reply: 0.
     Reopen = 26,
+    /// `fstatfs`. Reply: 0, a `fuse_statfs_out` with type and mount flags.
+    FileSystem = 27,
 }
 
 impl HandleOp {
@@ -452,6 +454,7 @@ impl HandleOp {
             20 => Self::Filter,
             21 => Self::PeerProcess,
             26 => Self::Reopen,
+            27 => Self::FileSystem,
             22 => Self::Consume,
             23 => Self::Append,
             24 => Self::Make,

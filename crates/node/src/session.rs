@@ -239,6 +239,7 @@ fn serve_world(
     mut world: World,
 ) -> Result<(), SessionError> {
     let notices = world.notices.take().ok_or(WorldError::Died)?;
+    let queues = world.queues.take();
     let segments = world.segments.take().ok_or(WorldError::Died)?;
     let connections = Connections::new(std::mem::take(&mut world.devices))?;
     let store = open_store(&terms);
@@ -267,7 +268,14 @@ fn serve_world(
         leases: terms.leases,
         session,
     };
-    let doors = Doors::new(make_mount, orders, segments, limits.cpus.is_some(), memory);
+    let doors = Doors::new(
+        make_mount,
+        orders,
+        segments,
+        queues,
+        limits.cpus.is_some(),
+        memory,
+    );
     let mount = Arc::clone(&doors.mount);
     mount.files.places.begin(&hello.mounts);
     writer.set_piggyback(Arc::new(Counting {

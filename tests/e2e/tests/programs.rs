@@ -6,6 +6,7 @@ every_place! {
     files: Case::program("files");
     attributes: Case::program("attributes");
     privileged: Case::program("privileged");
+    queue_access: Case::program("queue_access");
     children: Case::program("children");
 }
 
@@ -55,6 +56,7 @@ cases! {
     senders_at_home: Case::home_bash("$AF $BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     senders_afield: Case::home_bash("$BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $AF $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     queues: Case::program("queues");
+    capacities: Case::home("true | $AF $BIN/capacities 3> file").with_program("capacities");
     signals: Case::program("signals");
     signals_static: Case::static_program("signals");
     stops: Case::program("stops");

@@ -113,6 +113,12 @@ pub(super) const ROWS: &[Row] = &[
             ),
             rule(
                 1,
+                Any(&[libc::F_SETPIPE_SZ as u32, libc::F_GETPIPE_SZ as u32]),
+                Event(Notify),
+                "cmd is about a pipe's capacity",
+            ),
+            rule(
+                1,
                 Equal(libc::F_NOTIFY as u32),
                 Never(libc::EINVAL),
                 "cmd is F_NOTIFY",

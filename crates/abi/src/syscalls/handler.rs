@@ -79,6 +79,8 @@ pub enum Handler {
     Mapping,
     /// `mq_notify`.
     MessageQueue,
+    /// `mq_open` and `mq_unlink`.
+    QueueAccess,
     /// `lseek`.
     Offset,
     /// `epoll_ctl`.

@@ -37,8 +37,12 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::MSGSND, Node).interrupted(NoHandler).note(SHARED),
     call(nr::MSGRCV, Node).interrupted(NoHandler).note(SHARED),
     call(nr::MSGCTL, Node).note(SHARED),
-    call(nr::MQ_OPEN, Node).note(SHARED),
-    call(nr::MQ_UNLINK, Node).note(SHARED),
+    call(nr::MQ_OPEN, Event(Notify))
+        .handler(Handler::QueueAccess)
+        .note(SHARED),
+    call(nr::MQ_UNLINK, Event(Notify))
+        .handler(Handler::QueueAccess)
+        .note(SHARED),
     call(nr::MQ_TIMEDSEND, Node).interrupted(Restart).note(SHARED),
     call(nr::MQ_TIMEDRECEIVE, Node).interrupted(Restart).note(SHARED),
     call(nr::MQ_NOTIFY, Event(Notify))

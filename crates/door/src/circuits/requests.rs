@@ -97,7 +97,7 @@ impl Wish {
             }),
             Some(HandleOp::Poll) => Self::Poll(argument as u32),
             Some(HandleOp::Receive) => Self::of_receive(argument as i32, data).unwrap_or(Self::Ask),
-            Some(HandleOp::Stat | HandleOp::Name | HandleOp::GetFlags) => Self::Look,
+            Some(HandleOp::Stat | HandleOp::FileSystem | HandleOp::Name | HandleOp::GetFlags) => Self::Look,
             Some(HandleOp::Close) => Self::Close,
             // Signals tell of what arrives at home.
             Some(HandleOp::SetFlags) if argument & libc::O_ASYNC as u64 == 0 => {

@@ -48,6 +48,25 @@ pub(super) fn attributes(stat: &Statx, inode: u64) -> Attributes {
     }
 }
 
+/// Describes the file system that `file` is on.
+pub fn file_system_of(file: impl std::os::fd::AsFd) -> rustix::io::Result<FileSystemReply> {
+    let figures = rustix::fs::fstatfs(file)?;
+    Ok(FileSystemReply {
+        blocks: figures.f_blocks,
+        blocks_free: figures.f_bfree,
+        blocks_available: figures.f_bavail,
+        files: figures.f_files,
+        files_free: figures.f_ffree,
+        block_size: figures.f_bsize as u32,
+        name_length: figures.f_namelen as u32,
+        fragment_size: figures.f_frsize as u32,
+        padding: 0,
+        kind: figures.f_type as u32,
+        mount_flags: figures.f_flags as u32,
+        spare: [0; 4],
+    })
+}
+
 impl FileService {
     /// The inode number under the mount. Devices keep home's: what a descriptor of one shows (a terminal's, say) has to be
     /// what its path shows.
@@ -236,21 +255,7 @@ impl FileService {
 
     pub(super) fn file_system(&self, request: &Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let descriptor = self.descriptor(request.header.node)?;
-        let figures = rustix::fs::fstatfs(&*descriptor)?;
-        reply.record(&FileSystemReply {
-            blocks: figures.f_blocks,
-            blocks_free: figures.f_bfree,
-            blocks_available: figures.f_bavail,
-            files: figures.f_files,
-            files_free: figures.f_ffree,
-            block_size: figures.f_bsize as u32,
-            name_length: figures.f_namelen as u32,
-            fragment_size: figures.f_frsize as u32,
-            padding: 0,
-            kind: figures.f_type as u32,
-            mount_flags: figures.f_flags as u32,
-            spare: [0; 4],
-        });
+        reply.record(&file_system_of(&*descriptor)?);
         Ok(())
     }
 

@@ -65,6 +65,7 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+pub use attributes::file_system_of;
 pub use locks::{LOCK_DESCRIPTION, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 pub use validity::Validity;
 pub use working::Occupied;

@@ -22,7 +22,7 @@ use crate::sys::interrupt::Flag;
 use crate::sys::object::Operand;
 use crate::sys::signals::Set;
 use crate::sys::{message, object, signals};
-use afield_export::files::locks;
+use afield_export::files::{file_system_of, locks};
 
 /// Most bytes read at once: what fits a frame with its head.
 const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
@@ -254,6 +254,10 @@ impl Deputy {
             HandleOp::Stat => match object::status(operation.file()) {
                 Ok(status) => self.answer_operation(id, Ok(0), &status),
                 Err(errno) => self.answer_operation(id, Err(errno), &[]),
+            },
+            HandleOp::FileSystem => match file_system_of(operation.file()) {
+                Ok(figures) => self.answer_operation(id, Ok(0), figures.as_bytes()),
+                Err(errno) => self.answer_operation(id, Err(errno.raw_os_error()), &[]),
             },
             HandleOp::SetFlags => {
                 let result = object::set_flags(operation.file(), operation.argument);

@@ -196,7 +196,7 @@ pub fn has_timeout(socket: BorrowedFd<'_>, direction: i32) -> bool {
     outcome == 0 && (time.tv_sec, time.tv_usec) != (0, 0)
 }
 
-/// `fcntl` about the receiver of an open file's signals, or a memory file's seals; `memory` is the structure of those commands that have one.
+/// `fcntl` about the receiver of an open file's signals, a memory file's seals or a pipe's capacity; `memory` is the structure of those commands that have one.
 pub fn control(file: BorrowedFd<'_>, command: i32, number: i64, memory: &mut [u8; 8]) -> Result<i64, i32> {
     const F_SETSIG: i32 = 10;
     const F_GETSIG: i32 = 11;
@@ -205,9 +205,14 @@ pub fn control(file: BorrowedFd<'_>, command: i32, number: i64, memory: &mut [u8
     // SAFETY: the commands take a number, nothing, or a structure of two `int`s.
     let outcome = unsafe {
         match command {
-            libc::F_SETOWN | libc::F_GETOWN | F_SETSIG | F_GETSIG | libc::F_ADD_SEALS | libc::F_GET_SEALS => {
-                libc::syscall(libc::SYS_fcntl, file.as_raw_fd(), command, number)
-            }
+            libc::F_SETOWN
+            | libc::F_GETOWN
+            | F_SETSIG
+            | F_GETSIG
+            | libc::F_ADD_SEALS
+            | libc::F_GET_SEALS
+            | libc::F_SETPIPE_SZ
+            | libc::F_GETPIPE_SZ => libc::syscall(libc::SYS_fcntl, file.as_raw_fd(), command, number),
             F_SETOWN_EX | F_GETOWN_EX => {
                 libc::syscall(libc::SYS_fcntl, file.as_raw_fd(), command, memory.as_mut_ptr())
             }

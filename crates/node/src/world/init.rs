@@ -15,7 +15,7 @@ use super::{
     mounts, write_failure,
 };
 use crate::door::installer::Helper;
-use crate::door::segments;
+use crate::door::{queue_access, segments};
 use crate::sys::process::{self, exit_now};
 use crate::sys::{clone, namespaces, signals, sockets};
 
@@ -98,6 +98,7 @@ fn inhabit(
     let _ = session;
     namespaces::set_names(&hello.uname[1], &hello.uname[5]).step("sethostname")?;
     let numbers = segments::open();
+    let queues = queue_access::open_directory();
     become_home_user(hello, ids)?;
     mounts::prepare(
         devices.iter().map(|device| &device.mounted),
@@ -108,11 +109,13 @@ fn inhabit(
         sockets::send_with(channel, b"I", serving.as_fd()).step("hello to the session")?;
         sockets::send_with(channel, b"N", mounted.as_fd()).step("hello to the session")?;
     }
-    match numbers {
-        Ok(numbers) => sockets::send_with(channel, b"S", numbers.as_fd()),
-        Err(_) => channel.write_all(b"S"),
+    for optional in [numbers, queues] {
+        match optional {
+            Ok(descriptor) => sockets::send_with(channel, b"S", descriptor.as_fd()),
+            Err(_) => channel.write_all(b"S"),
+        }
+        .step("hello to the session")?;
     }
-    .step("hello to the session")?;
     // A change of ids cleared this. (Guests cannot look into init or its children on their way: these have capabilities
     // that guests do not have.)
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;

@@ -101,6 +101,8 @@ pub struct World {
     pub notices: Option<Notices>,
     /// Numbers of shared memory.
     pub segments: Option<Segments>,
+    /// The directory of POSIX message queues.
+    pub queues: Option<OwnedFd>,
     /// Says, when it is closed, that the session has ended.
     _life: OwnedFd,
     /// The other end of the notices' looker, until he has it.
@@ -177,16 +179,21 @@ impl World {
                 _ => return Err(WorldError::Died),
             }
         }
-        let received = sockets::receive_with(&commands, &mut buffer).step("hello of init")?;
-        let segments = match (received.count, buffer[0]) {
-            (1, b'S') => Segments::new(received.descriptor),
-            (1, b'E') => return Err(read_failure(&mut commands)),
-            _ => return Err(WorldError::Died),
+        let mut receive_optional = || {
+            let received = sockets::receive_with(&commands, &mut buffer).step("hello of init")?;
+            match (received.count, buffer[0]) {
+                (1, b'S') => Ok(received.descriptor),
+                (1, b'E') => Err(read_failure(&mut commands)),
+                _ => Err(WorldError::Died),
+            }
         };
+        let segments = Segments::new(receive_optional()?);
+        let queues = receive_optional()?;
         Ok(Self {
             devices,
             notices: Some(notices),
             segments: Some(segments),
+            queues,
             _life: life,
             looker: Some(theirs),
             commands,

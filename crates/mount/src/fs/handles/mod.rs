@@ -144,6 +144,7 @@ enum What {
         is_there: bool,
     },
     Poll,
+    FileSystem,
     Ioctl {
         command: u32,
         encoded: bool,
@@ -447,6 +448,14 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 ..Operation::new(HandleOp::Allocate, request.handle)
             };
             ask(request.handle, What::Plain, operation)
+        }
+        Opcode::FileSystem => {
+            let handle = by_node()?;
+            ask(
+                handle,
+                What::FileSystem,
+                Operation::new(HandleOp::FileSystem, handle),
+            )
         }
         Opcode::Seek => {
             let request: SeekRequest = read(body)?;

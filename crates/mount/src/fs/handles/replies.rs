@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, FileLock, IoctlReply, SeekReply, Statx, StatxReply, StatxTime, WriteReply,
+    Attributes, AttributesReply, FileLock, FileSystemReply, IoctlReply, SeekReply, Statx, StatxReply,
+    StatxTime, WriteReply,
 };
 use afield_link::stream::LinkError;
 use afield_link::wire::{self, HandleReply, RESTART, WireError, note};
@@ -152,6 +153,19 @@ pub fn replied(
                 padding: 0,
             };
             data_reply(unique, &[reply.as_bytes()])
+        }
+        What::FileSystem => {
+            let (mut figures, _) = FileSystemReply::read_from_prefix(data).map_err(|_| malformed())?;
+            let correction = Correction::FileSystem {
+                kind: std::mem::take(&mut figures.kind),
+                flags: std::mem::take(&mut figures.mount_flags),
+            };
+            shared.session.order(Order::Correct {
+                tid: request.tid,
+                correction,
+                reply: data_reply(unique, &[figures.as_bytes()]),
+            });
+            return Ok(());
         }
         What::Poll => {
             let unread = files.handles.streams.unread_events(request.handle);

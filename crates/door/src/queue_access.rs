@@ -1,0 +1,71 @@
+//! Permission checks for POSIX message queues.
+//!
+//! Guests keep `CAP_DAC_OVERRIDE` and `CAP_FOWNER` on the node, because home checks access to files. Queues live in the node's kernel,
+//! which would therefore let every guest open and remove all of them.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use afield_abi::syscalls::nr;
+use rustix::fs::AtFlags;
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+
+use super::credentials;
+use super::handlers::{EXECUTE, Notified};
+use super::notify::{Door, Verdict};
+use crate::sys::memory;
+
+const NAME_BYTES_MAX: usize = 255;
+
+/// Opens the directory of the caller's message queues, as a detached mount. Needs `CAP_SYS_ADMIN` over the IPC namespace.
+pub fn open_directory() -> io::Result<OwnedFd> {
+    let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?)
+}
+
+impl Door {
+    /// Handles `mq_open` and `mq_unlink`.
+    pub(super) fn access_queue(&self, call: &Notified) -> Result<Verdict, i32> {
+        match self.may_access_queue(call) {
+            Some(false) => Err(libc::EACCES),
+            _ => Ok(EXECUTE),
+        }
+    }
+
+    /// Returns `None` if permissions do not decide the call: the queue does not exist, or the kernel has another error for it.
+    fn may_access_queue(&self, call: &Notified) -> Option<bool> {
+        const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
+        let name = memory::read_string(call.tid, call.arguments[0], NAME_BYTES_MAX).ok();
+        let name = name.filter(|name| !name.contains(&b'/'))?;
+        let queue = rustix::fs::statat(self.doors.queues.as_ref()?, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        if credentials::file_id(call.tid, nr::SETFSUID)? == 0 {
+            return Some(true);
+        }
+        let status = std::fs::read_to_string(format!("/proc/{}/status", call.tid)).ok()?;
+        let [.., user] = credentials::ids_of(&status, "uid")?;
+        let [.., group] = credentials::ids_of(&status, "gid")?;
+        if call.number == nr::MQ_UNLINK {
+            // The directory is sticky.
+            return Some(user == queue.st_uid);
+        }
+        let flags = call.arguments[1] as i32;
+        let wanted = match flags & libc::O_ACCMODE {
+            _ if flags & EXCLUSIVE == EXCLUSIVE => return None,
+            libc::O_RDONLY => 0o4,
+            libc::O_WRONLY => 0o2,
+            libc::O_RDWR => 0o6,
+            _ => return None,
+        };
+        let grants = |shift: u32| (queue.st_mode >> shift) & wanted == wanted;
+        Some(match user == queue.st_uid {
+            true => grants(6),
+            // Only home knows the supplementary groups, so the caller may be a member of any group.
+            false => grants(3) || group != queue.st_gid && grants(0),
+        })
+    }
+}
