@@ -42,4 +42,5 @@ mod state;
 mod terminals;
 mod trees;
 mod trust;
+mod ways;
 mod writes;

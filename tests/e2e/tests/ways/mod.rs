@@ -1,0 +1,52 @@
+//! Ways to a node. Recipes are read from `docs/nodes.md`, so that the page and the product cannot drift apart.
+
+mod apparmor;
+mod containers;
+mod slurm;
+mod versions;
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use afield_e2e::{Arena, Job, Mode, Pace, Place};
+
+const PAGE: &str = include_str!("../../../../docs/nodes.md");
+
+const TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Returns the code block that starts with `start`.
+fn recipe(start: &str) -> &'static str {
+    let at = PAGE.find(&format!("\n{start}")).expect("a documented recipe");
+    PAGE[at..].split("```").next().unwrap().trim()
+}
+
+/// Returns an arena of an ordinary user with this configuration file.
+fn arena_with(configuration: &str) -> Arena {
+    let arena = Arena::new(Mode {
+        place: Place::Embedded,
+        user: true,
+    });
+    arena.make_folder(&arena.config().join("afield"));
+    fs::write(arena.config().join("afield/config.toml"), configuration).unwrap();
+    arena
+}
+
+/// Returns a job that runs `text` at home. Its `PATH` has afield and the scratch directory.
+fn script(arena: &Arena, text: &str) -> Job {
+    let mut job = Job::new(TIME_MAX);
+    let text = format!(
+        "export WORK=$PWD PATH=$PWD:{}:$PATH\n{text}",
+        arena.bin().display()
+    );
+    job.arguments = ["sh", "-ec", &text].map(Into::into).to_vec();
+    job
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let (deadline, mut pace) = (Instant::now() + TIME_MAX, Pace::new());
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out");
+        pace.pause();
+    }
+}
