@@ -5,6 +5,7 @@ pub mod elf;
 pub mod errno;
 pub mod filter;
 pub mod fuse;
+pub mod native_flags;
 pub mod siginfo;
 pub mod sockets;
 pub mod state;

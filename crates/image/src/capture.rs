@@ -4,11 +4,12 @@ use std::fs::File;
 
 use afield_plain::Plain;
 
-use crate::arch::{Call, ExtendedState, Machine, Registers};
+use crate::arch::{self, Call, ExtendedState, Registers};
 use crate::error::{Error, Refusal, Step};
 use crate::image::{Disposition, Image, SIGNALS_MAX, Signal, Thread, ThreadId};
 use crate::injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, succeeded};
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
+use crate::origin::{self, Origin};
 use crate::pages;
 use crate::procfs::{self, Status};
 use crate::sys::memory;
@@ -225,6 +226,7 @@ fn look(frozen: &[Frozen], status: &Status) -> Result<Image, Error> {
         image.executable = executable;
         image.vdso = vdso;
         look_at_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
+        origin::drop_retired_vdso(&mut image);
         Ok(image)
     });
     injector.forget_stub();
@@ -313,7 +315,12 @@ fn ask(
     let others = answers.add(&[(); 3], |(), _| Call::new(libc::SYS_brk, [0]));
     answers.calls[others + 1] = Call::new(libc::SYS_membarrier, [BARRIER_REGISTRATIONS, 0, 0]);
     answers.calls[others + 2] = Call::new(libc::SYS_prctl, [libc::PR_GET_DUMPABLE as u64]);
+    let components = answers.add(&[()], |(), place| arch::query_permitted_components(place));
     answers.make(injector, &leader)?;
+    let mut origin = Origin::of(leader.tid);
+    origin.permitted_components |= answers
+        .read(components, "register permissions")
+        .map_or(0, |words| words[0]);
 
     let mut dispositions = Vec::with_capacity(asked.len());
     for (index, &signal) in asked.iter().enumerate() {
@@ -347,7 +354,10 @@ fn ask(
     }
     let mut memory = procfs::memory(leader.tid)?;
     memory.brk = answers.results[others] as u64;
-    let barriers = answers.results[others + 1].max(0) as u32;
+    let barriers = match u32::try_from(answers.results[others + 1]) {
+        Ok(barriers) => barriers,
+        Err(_) => probe_barriers(injector, &leader)?,
+    };
     let dumpable = answers.results[others + 2] == 1;
 
     for timers in timers.chunks_mut(RECORDS) {
@@ -365,7 +375,8 @@ fn ask(
         }
     }
     Ok(Image {
-        machine: Machine::here(),
+        origin,
+        signal_frames: Vec::new(),
         mappings: Vec::new(),
         files: Vec::new(),
         executable: 0,
@@ -381,6 +392,24 @@ fn ask(
         dumpable,
         threads: Vec::with_capacity(callers.len()),
     })
+}
+
+/// Finds a process's `membarrier` registrations before Linux 6.3, which cannot report them. A private barrier
+/// fails unless it is registered, and the command that registers it is the next bit. The global barrier never
+/// fails, so it counts as registered, which is harmless.
+fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error> {
+    let barriers = [
+        libc::MEMBARRIER_CMD_GLOBAL_EXPEDITED,
+        libc::MEMBARRIER_CMD_PRIVATE_EXPEDITED,
+        libc::MEMBARRIER_CMD_PRIVATE_EXPEDITED_SYNC_CORE,
+        libc::MEMBARRIER_CMD_PRIVATE_EXPEDITED_RSEQ,
+    ];
+    let results = injector.run(
+        leader,
+        &barriers.map(|barrier| Call::new(libc::SYS_membarrier, [barrier as u64])),
+    )?;
+    let registered = barriers.iter().zip(results).filter(|(_, result)| *result == 0);
+    Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
 }
 
 fn look_at_threads(
@@ -427,6 +456,11 @@ fn look_at_threads(
             clear_tid,
             wait: waits::wait_of(tid, &caller.registers, *slept_ns, now_ns),
         });
+        let frame = image
+            .threads
+            .last()
+            .and_then(|thread| arch::signal_state_bytes(tid, thread, &image.dispositions));
+        image.signal_frames.extend(frame);
     }
     Ok(())
 }

@@ -35,14 +35,11 @@ pub enum Refusal {
     /// More signals wait for it than are looked at.
     #[error("more than {most} signals wait for it")]
     Signals { most: usize },
-    /// The target's processor is another.
-    #[error("the target's processor lacks what the program may use: {}", missing.join(", "))]
-    Processor { missing: Vec<&'static str> },
     /// A thread uses registers that the target's processor has not.
     #[error("the target's processor lacks part {part} of the extended registers, which a thread uses")]
     ExtendedState { part: u8 },
     /// The functions of the former kernel's vDSO cannot be led to the target's.
-    #[error("the target's kernel has a vDSO that does not do what the program's does")]
+    #[error("its vDSO is damaged or has an unknown layout")]
     Vdso,
 }
 

@@ -4,12 +4,12 @@ use std::fs;
 
 use crate::error::{Error, Refusal, Step};
 use crate::image::ThreadId;
-use crate::procfs;
 use crate::sys::ptrace::{self, Resume};
 use crate::waits::Sleepers;
+use crate::{monitor, procfs};
 
 /// The events of which the functions of this crate have to hear.
-const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
+pub(crate) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
     | libc::PTRACE_O_TRACECLONE
@@ -34,7 +34,14 @@ impl Held {
             threads: Vec::new(),
             sleepers: Sleepers::sample(pid),
         };
+        let monitored = monitor::take(pid);
         let result = held.stop_all(pid);
+        for parked in monitored {
+            match held.threads.iter().any(|thread| thread.outer == parked.tid) {
+                true => parked.unpark(),
+                false => parked.give_back(),
+            }
+        }
         if result.is_err() {
             held.release();
         }
@@ -95,8 +102,7 @@ impl Held {
     /// Lets all go on without a tracer.
     pub fn release(&self) {
         for thread in &self.threads {
-            // Who has ended needs nothing.
-            let _ = ptrace::detach(thread.outer, 0);
+            monitor::detach(thread.outer);
         }
     }
 }

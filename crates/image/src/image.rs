@@ -5,14 +5,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::arch::{ExtendedState, Machine, Registers};
+use crate::arch::{ExtendedState, Registers};
 use crate::error::Error;
 use crate::maps::{Content, MappedFile, Mapping};
+use crate::origin::Origin;
 use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
 /// Changes whenever the encoding does.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// Bytes of a page.
 pub const PAGE_BYTES: u64 = 4096;
@@ -45,8 +46,10 @@ pub struct ThreadId {
 /// A process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// What its programs may have found out about the processor.
-    pub machine: Machine,
+    /// The machine on which the program was executed.
+    pub origin: Origin,
+    /// The size of the saved register state of each signal handler that is running.
+    pub signal_frames: Vec<u32>,
     /// Its address space, ascending.
     pub mappings: Vec<Mapping>,
     /// The files that are mapped, each once, and its program.

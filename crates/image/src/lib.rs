@@ -12,12 +12,15 @@
 
 mod arch;
 mod capture;
+mod compatibility;
 mod error;
 mod hold;
 mod ids;
 mod image;
 mod injector;
 mod maps;
+pub mod monitor;
+mod origin;
 mod pages;
 mod procfs;
 mod replace;
@@ -27,14 +30,16 @@ pub mod sys;
 mod tracking;
 mod waits;
 
-pub use arch::{Call, ExtendedState, Machine, Registers};
+pub use arch::{Call, ExtendedState, IllegalInstruction, Registers, local_cpu, local_cpu_model};
 pub use capture::{call_once, capture};
+pub use compatibility::CpuMismatch;
 pub use error::{Error, Refusal};
 pub use hold::Held;
 pub use ids::notes_ids;
 pub use image::{Disposition, Image, Memory, Signal, Thread, ThreadId, Timer, Wait};
 pub use injector::{Caller, Injector};
 pub use maps::{Content, MappedFile, Mapping, flags};
+pub use origin::Origin;
 pub use pages::Pages;
 pub use replace::{Holder, Program, replace};
 pub use restore::{Filler, Restore, SCRATCH_BYTES, SKELETON};

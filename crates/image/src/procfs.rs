@@ -14,6 +14,8 @@ fn malformed() -> io::Error {
 /// Fields of `/proc/PID/status`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Status {
+    /// The id of the thread's process.
+    pub process: i32,
     /// Who traces it, 0 for nobody.
     pub tracer: i32,
     /// It is a zombie, or about to vanish.
@@ -39,6 +41,7 @@ pub fn status(tid: i32) -> Result<Status, Error> {
         let set = || u64::from_str_radix(value.trim(), 16).unwrap_or_default();
         match name {
             "State" => status.has_ended = value.trim().starts_with(['Z', 'X']),
+            "Tgid" => status.process = value.trim().parse().unwrap_or_default(),
             "TracerPid" => status.tracer = value.trim().parse().unwrap_or_default(),
             "NSpid" => {
                 let inner = value.split_ascii_whitespace().last();

@@ -2,7 +2,9 @@
 
 use super::Call;
 
+pub mod cpu;
 pub mod detour;
+pub mod portable;
 
 /// `AUDIT_ARCH_X86_64`, which a filter finds in `seccomp_data.arch`.
 pub const AUDIT_ARCH: u32 = 0xc000_003e;

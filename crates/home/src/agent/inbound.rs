@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use afield_coordination::events;
 use afield_export::files::rights::Rights;
 use afield_image::sys::ptrace;
-use afield_image::{Image, Machine, MappedFile, Restore, Signal, ThreadId};
+use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
 use afield_link::frame::Kind;
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::{self, Descriptor, Inherited};
@@ -250,7 +250,7 @@ impl AtHome {
         }
         // First no thread may be killed with its tracer any more: a process may crash as soon as one thread runs, and a kill would cut its core dump short.
         for thread in &self.threads {
-            let _ = ptrace::detach(thread.outer, 0);
+            afield_image::monitor::detach(thread.outer);
         }
     }
 }
@@ -496,10 +496,9 @@ impl<'a> Homecoming<'a> {
         memory: &mut CommonMemory,
     ) -> Result<Guest, String> {
         let image = Image::decode(&guest.image).map_err(|error| format!("its image: {error}"))?;
-        let missing = Machine::here().missing_for(&image.machine);
-        if !missing.is_empty() {
-            return Err(afield_image::Refusal::Processor { missing }.to_string());
-        }
+        image
+            .check_cpu(&afield_image::local_cpu(), false)
+            .map_err(|mismatch| mismatch.to_string())?;
         let mut luggage = Luggage {
             descriptors: guest.spawn.descriptors,
             mapped: guest.mapped,

@@ -19,8 +19,8 @@ pub(super) struct Layout {
     pub(super) scratch: Span,
     /// This kernel's code.
     pub(super) vdso: Span,
-    /// Where the image has another kernel's.
-    pub(super) foreign: Option<Span>,
+    /// The source's vDSO with its data pages, and the address of its code, if it has to be copied.
+    pub(super) foreign: Option<(Span, u64)>,
 }
 
 impl Layout {
@@ -50,10 +50,12 @@ fn find_room(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     let mut taken: Vec<Span> = spaces.into_iter().flatten().map(|mapping| mapping.span).collect();
     taken.sort_unstable_by_key(|span| span.start);
     for span in taken {
-        if span.overlaps(&room) {
+        // The gap keeps the kernel from merging copies of the vDSO with their neighbours.
+        let end = span.end + PAGE_BYTES;
+        if (Span { end, ..span }).overlaps(&room) {
             room = Span {
-                start: span.end,
-                end: span.end + length,
+                start: end,
+                end: end + length,
             };
         }
     }
@@ -68,7 +70,9 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         end: parts.last().map_or(0, |(_, span)| span.end),
     };
     let (from, to) = (extent(&ours), extent(&wanted));
-    let is_known = is_kernel_code(caller.tid, image, (&ours, from), (&wanted, to))?;
+    // Another CPU needs an origin page, which replaces the vDSO's data.
+    let needs_origin_page = image.origin.page.is_none() && image.origin.cpu != crate::arch::local_cpu();
+    let is_known = !needs_origin_page && is_kernel_code(caller.tid, image, (&ours, from), (&wanted, to))?;
 
     let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
     // A page between them stays free.
@@ -137,7 +141,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
             start,
             end: start + vdso.length(),
         },
-        foreign: code(&wanted).filter(|_| !is_known),
+        foreign: code(&wanted).filter(|_| !is_known).map(|code| (to, code.start)),
     })
 }
 

@@ -15,8 +15,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::arch::{Call, Machine};
-use crate::error::{Error, Refusal, Step};
+use crate::arch::Call;
+use crate::error::{Error, Step};
 use crate::image::{Image, ThreadId};
 use crate::injector::{Caller, Injector};
 use crate::maps::MappedFile;
@@ -52,10 +52,6 @@ impl Restore {
     /// # Errors
     /// After any of them the skeleton is of no use any more.
     pub fn begin(leader: ThreadId, image: Image, files: &[i32]) -> Result<Self, Error> {
-        let missing = Machine::here().missing_for(&image.machine);
-        if !missing.is_empty() {
-            return Err(Refusal::Processor { missing }.into());
-        }
         if files.len() != image.files.len() {
             return Err(Error::Malformed("count of descriptors"));
         }

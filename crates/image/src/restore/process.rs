@@ -112,6 +112,9 @@ impl Restore {
         let mut calls: Vec<Call> = barriers
             .map(|bit| Call::new(libc::SYS_membarrier, [1 << bit, 0, 0]))
             .collect();
+        calls.extend(crate::arch::request_components(
+            self.image.origin.permitted_components,
+        ));
         if self.image.personality != procfs::personality(self.leader.outer)? {
             calls.push(Call::new(libc::SYS_personality, [self.image.personality.into()]));
         }

@@ -188,7 +188,7 @@ fn has_same_kernel(one: &Image, other: &Image) -> bool {
             .map(|mapping| (mapping.span, mapping.content.clone()))
             .collect()
     };
-    parts(one) == parts(other) && one.vdso == other.vdso && one.machine == other.machine
+    parts(one) == parts(other) && one.vdso == other.vdso && one.origin.cpu == other.origin.cpu
 }
 
 /// Whether two mappings show the same wherever both are.

@@ -1,117 +1,114 @@
-//! A program that began on a kernel of another build knows the functions of that kernel's vDSO.
+//! Connects a moved process to the vDSO of another kernel build.
 //!
-//! Its code stays where the program knows it, as plain memory, and each function jumps to the one that this kernel has. The same is done anew
-//! whenever such a process is moved once more.
-
-use std::collections::HashMap;
+//! The program has stored the addresses of its first kernel's vDSO functions. That code therefore stays in
+//! place as ordinary memory, and each function that reads kernel data jumps to a trampoline in the
+//! [origin page](crate::origin). Later moves only rewrite that page. Functions that need no kernel data (SGX,
+//! robust futexes) keep their original code, whether or not the target has them.
+//!
+//! A signal handler or a system call may return into the middle of the source's vDSO. So its code is always
+//! copied, and its data pages become zeros, which make the code fall back to the system call.
 
 use afield_abi::elf;
 
-use crate::arch::{self, Call};
+use crate::arch::{self, Call, TRAMPOLINE_BYTES, VDSO_CALLS};
 use crate::error::{Error, Refusal, Step};
+use crate::image::PAGE_BYTES;
+use crate::origin::{self, Origin};
 use crate::restore::Restore;
 use crate::sys::memory::{self, Span};
 
-/// `AT_SYSINFO_EHDR`
-const VDSO: u64 = 33;
+const STEP: &str = "connecting the vDSO";
 
-/// Largest vDSO. Kernels have a few pages; an image from a peer may say anything.
-const BYTES_MAX: u64 = 1 << 20;
-
-/// Functions of a vDSO by name, and where they are in it.
-fn functions(code: &[u8]) -> Option<HashMap<String, u64>> {
-    let functions = elf::functions(code)?;
-    Some(
-        functions
-            .map(|(name, address)| (name.to_owned(), address))
-            .collect(),
-    )
+/// The offset of a function in a vDSO.
+fn function(vdso: &[u8], name: &str) -> Option<u64> {
+    let found = elf::functions(vdso)?.find(|(other, _)| other.trim_start_matches("__vdso_") == name);
+    found.map(|(_, offset)| offset)
 }
 
-/// Has the functions of `known` jump to those that `here` has at an address.
-fn connect(known: &mut [u8], here: &[u8], address: u64) -> Option<()> {
-    let (from, to) = (functions(known)?, functions(here)?);
-    let mut starts: Vec<u64> = from.values().copied().collect();
-    starts.sort_unstable();
-    for (name, &start) in &from {
-        let code = match to.get(name) {
-            Some(function) => arch::jump(address + function),
-            // An older kernel: the call itself does the same.
-            None => arch::call_for(name)?,
+/// Makes the functions of `vdso` jump to their trampolines in the page below it.
+fn redirect(vdso: &mut [u8]) -> Option<()> {
+    elf::functions(vdso)?.next()?;
+    for (index, (name, _)) in VDSO_CALLS.iter().enumerate() {
+        let Some(offset) = function(vdso, name) else {
+            continue;
         };
-        let next = starts.iter().find(|&&next| next > start).copied();
-        let end = start.checked_add(code.len() as u64)?;
-        if next.is_some_and(|next| next < end) {
-            return None;
-        }
-        known
-            .get_mut(start as usize..end as usize)?
-            .copy_from_slice(&code);
+        let trampoline = origin::TRAMPOLINES + (index * TRAMPOLINE_BYTES) as u64;
+        let jump = arch::jump(offset.checked_add(PAGE_BYTES)?, trampoline);
+        vdso.get_mut(offset as usize..)?
+            .get_mut(..jump.len())?
+            .copy_from_slice(&jump);
     }
     Some(())
 }
 
 impl Restore {
-    /// Where the program knows the vDSO.
-    fn known_vdso(&self) -> Option<u64> {
-        let words = self.image.memory.auxiliary.chunks_exact(8);
-        let words: Vec<u64> = words
-            .map(|word| word.first_chunk().copied().map_or(0, u64::from_le_bytes))
-            .collect();
-        words
-            .chunks_exact(2)
-            .find(|pair| pair[0] == VDSO)
-            .map(|pair| pair[1])
-    }
-
-    /// Maps the captured vDSO as memory, where another one has to take its place.
+    /// Maps memory for the copy of the source's vDSO, unless this kernel's is identical and takes its place.
     pub(super) fn map_foreign_vdso(&mut self) -> Result<(), Error> {
-        const STEP: &str = "the former kernel's vDSO";
-        let Some(place) = self.layout.foreign else {
+        let Some((area, _)) = self.layout.foreign else {
             return Ok(());
         };
         let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
         let call = Call::new(
             libc::SYS_mmap,
-            [place.start, place.length(), access, kind, u64::MAX, 0],
+            [area.start, area.length(), access, kind, u64::MAX, 0],
         );
-        self.injector.must(&self.caller, STEP, call)?;
-        let code = std::mem::take(&mut self.image.vdso);
-        self.write(place.start, &code, STEP)
+        self.injector.must(&self.caller, STEP, call).map(drop)
     }
 
-    /// Leads calls of the vDSO that the program knows to this kernel's.
+    /// Writes the copy of the source's vDSO and the origin page. Neither depends on the process's memory,
+    /// which a trial restore does not have.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
-        const STEP: &str = "the former kernel's vDSO";
-        let Some(known) = self.known_vdso().filter(|&known| known != self.layout.vdso.start) else {
-            return Ok(());
-        };
-        let mappings = self.image.mappings.iter().map(|mapping| mapping.span);
-        let of_image = mappings
-            .chain(self.layout.foreign)
-            .find(|span| span.start == known);
-        // A program that has unmapped it does not call it.
-        let Some(place) = of_image else {
-            return Ok(());
-        };
-        if place.length() > BYTES_MAX {
-            return Err(Refusal::Vdso.into());
+        let mut origin = self.image.origin;
+        if let Some((area, address)) = self.layout.foreign {
+            let mut code = self.image.vdso.clone();
+            if origin.page.is_some() {
+                origin.retired_vdso = Some(area);
+            } else {
+                redirect(&mut code)
+                    .filter(|()| area.start < address)
+                    .ok_or(Refusal::Vdso)?;
+                *origin::vdso_entry(&mut self.image.memory.auxiliary).ok_or(Refusal::Vdso)? =
+                    address.to_ne_bytes();
+                origin.page = Some(address - PAGE_BYTES);
+            }
+            self.write(address, &code, STEP)?;
+            self.protect(area, libc::PROT_EXEC)?;
         }
-        let read = |span: Span| {
-            let mut code = vec![0; span.length() as usize];
-            memory::read(self.leader.outer, span.start, &mut code).map(|()| code)
+        origin
+            .page
+            .map_or(Ok(()), |page| self.write_origin_page(page, &origin))
+    }
+
+    fn write_origin_page(&mut self, start: u64, origin: &Origin) -> Result<(), Error> {
+        let page = Span {
+            start,
+            end: start
+                .checked_add(PAGE_BYTES)
+                .ok_or(Error::Malformed("origin page"))?,
         };
-        let (mut code, here) = (read(place).step(STEP)?, read(self.layout.vdso).step(STEP)?);
-        connect(&mut code, &here, self.layout.vdso.start).ok_or(Refusal::Vdso)?;
-        let protect =
-            |access: i32| Call::new(libc::SYS_mprotect, [place.start, place.length(), access as u64]);
-        self.injector
-            .must(&self.caller, STEP, protect(libc::PROT_READ | libc::PROT_WRITE))?;
-        self.write(place.start, &code, STEP)?;
-        self.injector
-            .must(&self.caller, STEP, protect(libc::PROT_READ | libc::PROT_EXEC))?;
-        Ok(())
+        let vdso = self.layout.vdso;
+        let mut code = vec![0; vdso.length() as usize];
+        memory::read(self.leader.outer, vdso.start, &mut code).step(STEP)?;
+        let mut trampolines = Vec::new();
+        for (name, number) in VDSO_CALLS {
+            let address = start + origin::TRAMPOLINES + trampolines.len() as u64;
+            let target = function(&code, name).map(|offset| vdso.start + offset);
+            trampolines.extend(arch::trampoline(address, target, number));
+        }
+        self.protect(page, libc::PROT_WRITE)?;
+        self.write(start + origin::RECORD, &origin.encode(), STEP)?;
+        self.write(start + origin::SPIN, &arch::jump(0, 0), STEP)?;
+        self.write(start + origin::TRAMPOLINES, &trampolines, STEP)?;
+        self.protect(page, libc::PROT_EXEC)
+    }
+
+    fn protect(&mut self, span: Span, access: i32) -> Result<(), Error> {
+        let call = Call::new(
+            libc::SYS_mprotect,
+            [span.start, span.length(), (libc::PROT_READ | access) as u64],
+        );
+        self.injector.must(&self.caller, STEP, call).map(drop)
     }
 }
 
@@ -120,33 +117,18 @@ mod tests {
     use super::*;
     use crate::maps;
 
-    const ADDRESS: u64 = 0x7f00_0000_0000;
-
-    fn own_vdso() -> Vec<u8> {
+    /// The vDSO in an image comes from a peer.
+    #[test]
+    fn a_damaged_vdso_is_refused_or_redirected() {
         let own = std::process::id() as i32;
         let span = maps::vdso_of(own).unwrap().expect("a vDSO");
-        let mut code = vec![0; span.length() as usize];
-        memory::read(own, span.start, &mut code).unwrap();
-        code
-    }
-
-    #[test]
-    fn functions_jump_to_those_of_this_kernel() {
-        let here = own_vdso();
-        let mut known = here.clone();
-        connect(&mut known, &here, ADDRESS).unwrap();
-        let start = functions(&here).unwrap()["__vdso_clock_gettime"];
-        assert!(known[start as usize..].starts_with(&arch::jump(ADDRESS + start)));
-    }
-
-    /// It comes from a peer.
-    #[test]
-    fn a_damaged_vdso_is_refused_or_connected() {
-        let here = own_vdso();
-        for at in 0..here.len() {
-            let mut known = here.clone();
-            known[at] = !known[at];
-            let _ = connect(&mut known, &here, ADDRESS);
-        }
+        let mut intact = vec![0; span.length() as usize];
+        memory::read(own, span.start, &mut intact).unwrap();
+        let refused = (0..intact.len()).filter(|&at| {
+            let mut damaged = intact.clone();
+            damaged[at] = !damaged[at];
+            redirect(&mut damaged).is_none()
+        });
+        assert!((1..intact.len() / 8).contains(&refused.count()));
     }
 }

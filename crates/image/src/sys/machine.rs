@@ -2,11 +2,10 @@
 
 use std::arch::x86_64::{__cpuid_count, _xgetbv};
 
-/// One word of `CPUID`: a leaf, a subleaf, and which register (eax, ebx, ecx, edx).
-pub type Word = (u32, u32, usize);
+use afield_abi::arch::native::cpu::CpuidWord;
 
-/// Reads one; 0 if the processor has no such leaf.
-pub fn word((leaf, subleaf, register): Word) -> u32 {
+/// Reads a word of `CPUID`; 0 if the processor has no such leaf.
+pub fn word((leaf, subleaf, register): CpuidWord) -> u32 {
     // Rust before 1.93 calls these unsafe.
     #[allow(unused_unsafe)]
     // SAFETY: every x86-64 processor has the instruction.

@@ -38,6 +38,8 @@ pub enum Resume {
     Step,
     /// Until it enters or leaves a system call.
     ToCall,
+    /// Not at all: the thread stays in its group-stop until `SIGCONT`.
+    Listen,
 }
 
 /// Starts to trace a running thread.
@@ -66,6 +68,7 @@ pub fn resume(tid: i32, how: Resume, signal: i32) -> io::Result<()> {
         Resume::Run => libc::PTRACE_CONT,
         Resume::Step => libc::PTRACE_SINGLESTEP,
         Resume::ToCall => libc::PTRACE_SYSCALL,
+        Resume::Listen => libc::PTRACE_LISTEN,
     };
     request(how, tid, 0, signal as usize).map(drop)
 }
@@ -103,33 +106,40 @@ pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
 /// Floating-point, vector and other extended registers, as XSAVE lays them out.
 pub fn extended_state(tid: i32) -> io::Result<Vec<u8>> {
     let mut state = vec![0; XSTATE_BYTES_MAX];
-    let mut piece = libc::iovec {
-        iov_base: state.as_mut_ptr().cast(),
-        iov_len: state.len(),
-    };
-    request(
-        libc::PTRACE_GETREGSET,
-        tid,
-        NT_X86_XSTATE,
-        &raw mut piece as usize,
-    )?;
-    state.truncate(piece.iov_len);
+    let length = transfer_state(libc::PTRACE_GETREGSET, tid, &mut state)?;
+    state.truncate(length);
     Ok(state)
 }
 
 /// Changes them. The length has to be what [`extended_state`] gives on this machine.
 pub fn set_extended_state(tid: i32, state: &mut [u8]) -> io::Result<()> {
-    let mut piece = libc::iovec {
+    transfer_state(libc::PTRACE_SETREGSET, tid, state).map(drop)
+}
+
+/// Reads or writes the extended registers, and returns their size.
+fn transfer_state(direction: libc::c_uint, tid: i32, state: &mut [u8]) -> io::Result<usize> {
+    let mut buffer = libc::iovec {
         iov_base: state.as_mut_ptr().cast(),
         iov_len: state.len(),
     };
-    request(
-        libc::PTRACE_SETREGSET,
-        tid,
-        NT_X86_XSTATE,
-        &raw mut piece as usize,
-    )
-    .map(drop)
+    match request(direction, tid, NT_X86_XSTATE, &raw mut buffer as usize) {
+        // The CPU has no XSAVE, as in virtual machines with a generic CPU model.
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => request(
+            direction,
+            tid,
+            libc::NT_PRFPREG as usize,
+            &raw mut buffer as usize,
+        ),
+        result => result,
+    }?;
+    Ok(buffer.iov_len)
+}
+
+/// The `si_code` of the signal for whose delivery the thread has stopped.
+pub fn signal_code(tid: i32) -> io::Result<i32> {
+    let mut info = [0i32; SIGNAL_INFO_BYTES / 4];
+    request(libc::PTRACE_GETSIGINFO, tid, 0, info.as_mut_ptr() as usize)?;
+    Ok(info[2])
 }
 
 /// The blocked signals; bit `n - 1` for signal `n`.
@@ -223,6 +233,15 @@ pub fn wait(tid: i32) -> io::Result<i32> {
 /// Looks whether it has.
 pub fn look(tid: i32) -> io::Result<Option<i32>> {
     wait_with(tid, libc::WNOHANG)
+}
+
+/// Returns the id and wait status of any tracee of the calling thread that has stopped or ended. Fails with
+/// `ECHILD` if the thread has no tracees.
+pub fn poll_any() -> io::Result<Option<(i32, i32)>> {
+    let mut status = 0;
+    // SAFETY: the pointer is to a live local.
+    let tid = unsafe { libc::waitpid(-1, &mut status, libc::__WALL | libc::__WNOTHREAD | libc::WNOHANG) };
+    Ok((super::check(tid.into())? != 0).then_some((tid, status)))
 }
 
 fn wait_with(tid: i32, flags: i32) -> io::Result<Option<i32>> {

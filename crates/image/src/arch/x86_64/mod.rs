@@ -1,11 +1,13 @@
 //! x86-64.
 
-mod features;
+mod cpu;
+mod signal_frame;
 mod state;
 mod stub;
 
-pub use features::Machine;
-pub use state::ExtendedState;
+pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
+pub use signal_frame::signal_state_bytes;
+pub use state::{ExtendedState, query_permitted_components, request_components};
 pub use stub::{Call, RECORD_BYTES, STUB, STUB_END, records};
 
 use serde::{Deserialize, Serialize};
@@ -83,6 +85,11 @@ impl Registers {
         self.rax as i64
     }
 
+    /// The address of the next instruction.
+    pub fn instruction_pointer(&self) -> u64 {
+        self.rip
+    }
+
     /// The call's arguments.
     pub fn arguments(&self) -> [u64; 6] {
         [self.rdi, self.rsi, self.rdx, self.r10, self.r8, self.r9]
@@ -158,25 +165,39 @@ pub fn find_call_instruction(code: &[u8]) -> Option<usize> {
     code.windows(2).position(|bytes| bytes == [0x0f, 0x05])
 }
 
-/// Code that goes on at an address; it changes no register.
-pub fn jump(to: u64) -> Vec<u8> {
-    // jmp *0(%rip), and the address behind it.
-    [&[0xff, 0x25, 0, 0, 0, 0][..], &to.to_le_bytes()].concat()
+/// The vDSO functions that read kernel data, each with its equivalent system call.
+pub const VDSO_CALLS: [(&str, i64); 6] = [
+    ("clock_gettime", libc::SYS_clock_gettime),
+    ("clock_getres", libc::SYS_clock_getres),
+    ("gettimeofday", libc::SYS_gettimeofday),
+    ("time", libc::SYS_time),
+    ("getcpu", libc::SYS_getcpu),
+    ("getrandom", libc::SYS_getrandom),
+];
+
+/// Encodes a jump between two addresses that are less than 2 GiB apart.
+pub fn jump(from: u64, to: u64) -> [u8; 5] {
+    let [a, b, c, d] = (to.wrapping_sub(from).wrapping_sub(5) as u32).to_le_bytes();
+    [0xe9, a, b, c, d]
 }
 
-/// Code that makes the system call for which a vDSO has a function.
-pub fn call_for(function: &str) -> Option<Vec<u8>> {
-    let number = match function.trim_start_matches("__vdso_") {
-        "clock_gettime" => libc::SYS_clock_gettime,
-        "clock_getres" => libc::SYS_clock_getres,
-        "gettimeofday" => libc::SYS_gettimeofday,
-        "time" => libc::SYS_time,
-        "getcpu" => libc::SYS_getcpu,
-        "getrandom" => libc::SYS_getrandom,
-        _ => return None,
-    };
-    // mov $number, %eax; syscall; ret
-    Some([&[0xb8][..], &(number as u32).to_le_bytes(), &[0x0f, 0x05, 0xc3]].concat())
+/// Size of a [`trampoline`].
+pub const TRAMPOLINE_BYTES: usize = 22;
+
+/// Encodes code for `address` that jumps to `target`, or makes system call `number` if there is no target.
+/// The instructions are the same in both cases, because a moved thread may be in the middle of them.
+pub fn trampoline(address: u64, target: Option<u64>, number: i64) -> Vec<u8> {
+    // jmp *8(%rip); mov $number, %eax; syscall; ret
+    let jump = [0xff, 0x25, 8, 0, 0, 0];
+    let target = target.unwrap_or(address + jump.len() as u64);
+    [
+        &jump[..],
+        &[0xb8],
+        &(number as u32).to_le_bytes(),
+        &[0x0f, 0x05, 0xc3],
+        &target.to_le_bytes(),
+    ]
+    .concat()
 }
 
 /// The number of the call that code makes at its end, as far as that can be seen: what it has loaded last into `eax`.

@@ -1,0 +1,91 @@
+//! This machine's CPU, and instructions that it does not have.
+
+use std::sync::OnceLock;
+
+use afield_abi::arch::native::cpu::{Cpu, Features};
+
+use crate::sys::{machine, memory, ptrace};
+
+/// This machine's CPU, less the comma-separated features in `AFIELD_CPU_WITHOUT`.
+pub fn local_cpu() -> Cpu {
+    static CPU: OnceLock<Cpu> = OnceLock::new();
+    *CPU.get_or_init(|| {
+        let cpu = Cpu::detect(machine::word, machine::enabled_state());
+        let masked = std::env::var("AFIELD_CPU_WITHOUT").unwrap_or_default();
+        let masked = Features::matching(|name| masked.split(',').any(|other| other.trim() == name));
+        Cpu {
+            features: cpu.features - masked,
+            ..cpu
+        }
+    })
+}
+
+/// The model name of this machine's CPU.
+pub fn local_cpu_model() -> &'static str {
+    static MODEL: OnceLock<String> = OnceLock::new();
+    MODEL.get_or_init(|| {
+        let words =
+            (0x8000_0002..=0x8000_0004).flat_map(|leaf| (0..4).map(move |register| (leaf, 0, register)));
+        let bytes = words.flat_map(|word| machine::word(word).to_le_bytes());
+        let name: String = bytes.take_while(|&byte| byte != 0).map(char::from).collect();
+        name.replace("(R)", "")
+            .replace("(TM)", "")
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+    })
+}
+
+/// The cause of a `SIGILL`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IllegalInstruction {
+    /// The signal would occur on any CPU: a process sent it, or the program executed a trap instruction.
+    Intended,
+    /// The instruction has been emulated. The thread continues without the signal.
+    Emulated,
+    /// Another CPU may have the instruction at this address.
+    Missing(u64),
+}
+
+impl IllegalInstruction {
+    /// Examines a thread that is stopped for the delivery of `SIGILL`.
+    pub fn examine(tid: i32) -> Self {
+        let (Ok(1..), Ok(mut registers)) = (ptrace::signal_code(tid), ptrace::registers(tid)) else {
+            return Self::Intended;
+        };
+        let mut code = [0; 5];
+        // Unreadable code counts as an unknown instruction.
+        let _ = memory::read(tid, registers.rip, &mut code);
+        let address = registers.rip;
+        match code {
+            // ud2, ud1 and ud0; clang's sanitizers prefix ud1.
+            [0x0f, 0x0b | 0xb9 | 0xff, ..] | [0x67, 0x0f, 0xb9, ..] => Self::Intended,
+            // xsavec offset(%rsp)
+            [0x0f, 0xc7, 0x64, 0x24, offset] => {
+                let buffer = registers.rsp.wrapping_add_signed((offset as i8).into());
+                registers.rip += code.len() as u64;
+                save_registers(tid, buffer, registers.rax as u8)
+                    .and_then(|()| ptrace::set_registers(tid, &registers).ok())
+                    .map_or(Self::Missing(address), |()| Self::Emulated)
+            }
+            _ => Self::Missing(address),
+        }
+    }
+}
+
+/// Emulates the `XSAVEC` that glibc's dynamic linker executes whenever it binds a symbol. Otherwise hardly
+/// any process could stay on a Haswell or Broadwell CPU.
+///
+/// These CPUs have no registers beyond AVX, and up to there the standard format has the same size as the
+/// compacted one. `XRSTOR` accepts both.
+fn save_registers(tid: i32, buffer: u64, requested: u8) -> Option<()> {
+    const UP_TO_AVX: u8 = 0b111;
+    const AVX: u8 = 0b100;
+    const AVX_END: usize = 832;
+    if machine::enabled_state() != u64::from(UP_TO_AVX) || requested & AVX == 0 {
+        return None;
+    }
+    let mut state = ptrace::extended_state(tid).ok()?;
+    *state.get_mut(super::state::IN_USE.start)? &= requested;
+    memory::write(tid, buffer, state.get(..AVX_END)?).ok()
+}

@@ -1,0 +1,51 @@
+//! Decides whether a captured process can continue on another CPU.
+
+use afield_abi::arch::native::cpu::{Cpu, Hazard};
+
+use crate::image::Image;
+
+/// Why a process cannot continue on the target's CPU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CpuMismatch {
+    /// The move is unsafe, but the user may force it.
+    #[error(
+        "compared with the CPU on which its program was started, the target's {0}; `afield move --force` moves it anyway, and a job started with `afield run --portable` can always come home"
+    )]
+    Unsafe(Hazard),
+    /// A thread has data in registers that cannot be restored.
+    #[error(
+        "a thread has data in {0} registers, which cannot be restored on the target; `afield run --portable` keeps common libraries from using registers that home lacks"
+    )]
+    Registers(&'static str),
+    /// A signal frame has another layout than the target's. This ends when the handler returns.
+    #[error("a thread is running a signal handler, and the target's CPU saves registers in another layout")]
+    SignalFrame,
+}
+
+impl Image {
+    /// Checks that the process can continue on `target`.
+    ///
+    /// # Errors
+    /// The first difference that prevents it. With `force`, only [`CpuMismatch::Registers`].
+    pub fn check_cpu(&self, target: &Cpu, force: bool) -> Result<(), CpuMismatch> {
+        if !force && let Some(hazard) = self.origin.cpu.hazard(self.origin.hidden, target) {
+            return Err(CpuMismatch::Unsafe(hazard));
+        }
+        if let Some(registers) = self
+            .threads
+            .iter()
+            .find_map(|thread| thread.state.unsupported_by(target))
+        {
+            return Err(CpuMismatch::Registers(registers));
+        }
+        if !force
+            && self
+                .signal_frames
+                .iter()
+                .any(|&bytes| bytes != target.signal_state_bytes)
+        {
+            return Err(CpuMismatch::SignalFrame);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,306 @@
+//! Catches `SIGILL` in processes at home whose program was executed on a CPU with more features.
+//!
+//! Guests always have a tracer; a process at home normally has none. One thread traces such a process, and
+//! the children that it forks, until they execute another program. It passes on every signal except a
+//! `SIGILL` for a missing instruction, which it reports while the faulting thread stays stopped.
+//!
+//! A thread has only one tracer, and each move is made by a different thread. Between two tracers the traced
+//! thread must not run its program, so it is [`Parked`]. The monitor is global for the same reason: every
+//! [`Held`](crate::Held) in this process has to go through it.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
+
+use crate::arch::{IllegalInstruction, Registers, local_cpu};
+use crate::origin::{self, Origin};
+use crate::procfs;
+use crate::sys::ptrace::{self, Resume};
+
+/// `waitpid` and a channel cannot be awaited together, so the monitor polls: less often the longer nothing
+/// has happened, within these bounds.
+const POLL_MIN: Duration = Duration::from_micros(50);
+const POLL_MAX: Duration = Duration::from_millis(20);
+/// Maximum time to wait for all threads of a process to stop.
+const STOP_TIME_MAX: Duration = Duration::from_secs(5);
+const REQUESTS_MAX: usize = 64;
+
+static REQUESTS: OnceLock<SyncSender<Request>> = OnceLock::new();
+static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
+
+/// A missing instruction in a monitored process.
+#[derive(Debug, Clone, Copy)]
+pub struct Fault {
+    /// The process.
+    pub pid: u32,
+    /// The instruction's address.
+    pub address: u64,
+}
+
+enum Request {
+    Adopt(Parked),
+    Take(i32, SyncSender<Vec<Parked>>),
+    Resolve { pid: i32, deliver: bool },
+}
+
+/// Starts the monitor. `report` must not block. It returns whether it will [`resolve`] the fault.
+///
+/// # Errors
+/// If the thread cannot be created.
+pub fn start(report: impl Fn(Fault) -> bool + Send + 'static) -> io::Result<()> {
+    let (sender, requests) = sync_channel(REQUESTS_MAX);
+    let thread = std::thread::Builder::new().name("monitor".to_owned());
+    thread.spawn(move || Monitor::default().serve(&requests, &report))?;
+    // A second monitor exits when its sender is dropped here.
+    let _ = REQUESTS.set(sender);
+    Ok(())
+}
+
+/// Whether any process depends on the monitor.
+pub fn is_active() -> bool {
+    IS_ACTIVE.load(Ordering::Relaxed)
+}
+
+/// Completes the handling of a [`Fault`]. With `deliver`, the process was not moved and gets its `SIGILL`.
+pub fn resolve(pid: u32, deliver: bool) {
+    send(Request::Resolve {
+        pid: pid as i32,
+        deliver,
+    });
+}
+
+/// Detaches from a stopped thread, and hands it to the monitor if this CPU lacks features that it may use.
+pub fn detach(tid: i32) {
+    match REQUESTS.get().and_then(|_| Parked::new(tid)) {
+        Some(parked) => parked.give_back(),
+        // This fails only if the thread has been killed.
+        None => drop(ptrace::detach(tid, 0)),
+    }
+}
+
+/// Takes a process's threads from the monitor. The result is empty if the process is not monitored, or did
+/// not stop in time.
+pub(crate) fn take(pid: i32) -> Vec<Parked> {
+    let (sender, threads) = sync_channel(1);
+    send(Request::Take(pid, sender));
+    threads.recv().unwrap_or_default()
+}
+
+fn send(request: Request) {
+    if let Some(requests) = REQUESTS.get() {
+        // The monitor runs until the program exits.
+        let _ = requests.send(request);
+    }
+}
+
+/// An untraced thread that spins in its origin page with all signals blocked.
+#[derive(Debug)]
+pub(crate) struct Parked {
+    pub(crate) tid: i32,
+    registers: Registers,
+    blocked: u64,
+}
+
+impl Parked {
+    /// Parks a stopped thread and detaches from it, unless it needs no monitor.
+    fn new(tid: i32) -> Option<Self> {
+        let origin = Origin::recorded(tid)
+            .filter(|origin| !(origin.cpu.features - local_cpu().features).is_empty())?;
+        let (registers, blocked) = (ptrace::registers(tid).ok()?, ptrace::blocked(tid).ok()?);
+        ptrace::set_registers(tid, &registers.calling(origin.page? + origin::SPIN, 0, [0; 6])).ok()?;
+        ptrace::set_blocked(tid, u64::MAX).ok()?;
+        ptrace::detach(tid, 0).ok()?;
+        Some(Self {
+            tid,
+            registers,
+            blocked,
+        })
+    }
+
+    /// Restores the thread's state, after the calling thread has seized and stopped it.
+    pub(crate) fn unpark(self) {
+        // These fail only if the thread has been killed.
+        let _ = ptrace::set_registers(self.tid, &self.registers);
+        let _ = ptrace::set_blocked(self.tid, self.blocked);
+    }
+
+    /// Hands the thread to the monitor.
+    pub(crate) fn give_back(self) {
+        send(Request::Adopt(self));
+    }
+}
+
+/// The state of a monitored thread.
+enum State {
+    /// Seized, and to be unparked at its first stop.
+    Adopted(Box<Parked>),
+    Running,
+    /// Stopped for a `SIGILL` that is being handled.
+    Faulted,
+    /// Stopped for a [`take`].
+    Stopped,
+}
+
+#[derive(Default)]
+struct Monitor {
+    /// Each thread's process and state.
+    threads: HashMap<i32, (i32, State)>,
+    /// The pending [`take`] requests by process, with their deadlines.
+    takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
+    /// The processes with a reported fault that is not resolved yet.
+    reported: Vec<i32>,
+}
+
+// A ptrace request fails only if the thread has been killed, which `waitpid` reports next.
+impl Monitor {
+    fn serve(mut self, requests: &Receiver<Request>, report: &dyn Fn(Fault) -> bool) {
+        let (mut last_event, mut has_tracees) = (Instant::now(), false);
+        loop {
+            let request = match has_tracees {
+                true => requests
+                    .recv_timeout((last_event.elapsed() / 8).clamp(POLL_MIN, POLL_MAX))
+                    .ok(),
+                false => match requests.recv() {
+                    Ok(request) => Some(request),
+                    Err(_) => return,
+                },
+            };
+            if let Some(request) = request {
+                self.handle_request(request);
+                last_event = Instant::now();
+            }
+            // Bounded, so that a storm of signals does not starve requests.
+            for _ in 0..=self.threads.len() {
+                let event = ptrace::poll_any();
+                has_tracees = event.is_ok();
+                let Ok(Some((tid, status))) = event else { break };
+                self.handle_event(tid, status, report);
+                last_event = Instant::now();
+            }
+            self.serve_takers();
+            IS_ACTIVE.store(has_tracees, Ordering::Relaxed);
+        }
+    }
+
+    fn handle_request(&mut self, request: Request) {
+        match request {
+            Request::Adopt(parked) => {
+                let tid = parked.tid;
+                if ptrace::seize(tid, crate::hold::OPTIONS)
+                    .and_then(|()| ptrace::interrupt(tid))
+                    .is_ok()
+                {
+                    self.threads
+                        .insert(tid, (process_of(tid), State::Adopted(Box::new(parked))));
+                }
+            }
+            Request::Take(pid, sender) if self.threads.contains_key(&pid) => {
+                for (tid, _) in self.threads_of(pid) {
+                    let _ = ptrace::interrupt(tid);
+                }
+                self.takers.insert(pid, (sender, Instant::now() + STOP_TIME_MAX));
+            }
+            Request::Take(..) => {}
+            Request::Resolve { pid, deliver } => {
+                self.reported.retain(|&other| other != pid);
+                for (tid, state) in self
+                    .threads_of(pid)
+                    .filter(|(_, state)| matches!(state, State::Faulted))
+                {
+                    *state = State::Running;
+                    let _ = ptrace::resume(tid, Resume::Run, if deliver { libc::SIGILL } else { 0 });
+                }
+            }
+        }
+    }
+
+    fn threads_of(&mut self, pid: i32) -> impl Iterator<Item = (i32, &mut State)> {
+        let threads = self
+            .threads
+            .iter_mut()
+            .filter(move |(_, (process, _))| *process == pid);
+        threads.map(|(&tid, (_, state))| (tid, state))
+    }
+
+    fn handle_event(&mut self, tid: i32, status: i32, report: &dyn Fn(Fault) -> bool) {
+        let known = self.threads.remove(&tid);
+        if !libc::WIFSTOPPED(status) {
+            return;
+        }
+        let (pid, state) = known.unwrap_or_else(|| (process_of(tid), State::Running));
+        if let State::Adopted(parked) = state {
+            parked.unpark();
+        }
+        let is_wanted = self.takers.contains_key(&pid);
+        let resume = |signal| {
+            // Any stop cancels an earlier interrupt request.
+            if is_wanted {
+                let _ = ptrace::interrupt(tid);
+            }
+            let _ = ptrace::resume(tid, Resume::Run, signal);
+            State::Running
+        };
+        let state = match (status >> 16, libc::WSTOPSIG(status)) {
+            (libc::PTRACE_EVENT_EXEC, _) => {
+                self.threads.retain(|_, (process, _)| *process != pid);
+                let _ = ptrace::detach(tid, 0);
+                return;
+            }
+            (ptrace::EVENT_STOP, _) if is_wanted => State::Stopped,
+            (ptrace::EVENT_STOP, signal) if signal != libc::SIGTRAP => {
+                let _ = ptrace::resume(tid, Resume::Listen, 0);
+                State::Running
+            }
+            (0, libc::SIGILL) => match IllegalInstruction::examine(tid) {
+                IllegalInstruction::Emulated => resume(0),
+                IllegalInstruction::Missing(_) if self.reported.contains(&pid) => State::Faulted,
+                IllegalInstruction::Missing(address)
+                    if report(Fault {
+                        pid: pid as u32,
+                        address,
+                    }) =>
+                {
+                    self.reported.push(pid);
+                    State::Faulted
+                }
+                _ => resume(libc::SIGILL),
+            },
+            (0, signal) => resume(signal),
+            _ => resume(0),
+        };
+        self.threads.insert(tid, (pid, state));
+    }
+
+    /// Hands over the processes whose threads have all stopped, and resumes those that took too long.
+    fn serve_takers(&mut self) {
+        for (pid, (sender, deadline)) in std::mem::take(&mut self.takers) {
+            let tids = procfs::threads(pid).unwrap_or_default();
+            let is_stopped =
+                |tid| matches!(self.threads.get(tid), Some((_, State::Stopped | State::Faulted)));
+            if tids.iter().all(is_stopped) {
+                self.threads.retain(|_, (process, _)| *process != pid);
+                let park = |tid| Parked::new(tid).or_else(|| ptrace::detach(tid, 0).ok().and(None));
+                // `take` waits until it has the answer.
+                let _ = sender.send(tids.into_iter().filter_map(park).collect());
+            } else if Instant::now() < deadline && self.threads.contains_key(&pid) {
+                self.takers.insert(pid, (sender, deadline));
+            } else {
+                for (tid, state) in self
+                    .threads_of(pid)
+                    .filter(|(_, state)| matches!(state, State::Stopped))
+                {
+                    *state = State::Running;
+                    // The next stop reports whether job control has stopped the process.
+                    let _ = ptrace::interrupt(tid).and_then(|()| ptrace::resume(tid, Resume::Run, 0));
+                }
+            }
+        }
+    }
+}
+
+fn process_of(tid: i32) -> i32 {
+    procfs::status(tid).map_or(tid, |status| status.process)
+}

@@ -1,0 +1,87 @@
+//! Records, inside a moved process, the machine on which its program was executed.
+//!
+//! The record has to be inherited by `fork`, discarded by `execve` and independent of any daemon, so it lives
+//! in the process's memory: in the *origin page*, directly below the vDSO that the program found at startup.
+//! The first move to another kernel build or CPU turns that vDSO into ordinary memory and creates the page
+//! (see `restore::vdso`). A process without the page has only run on machines like the current one.
+
+use afield_abi::arch::native::cpu::{Cpu, Features};
+use afield_abi::arch::native::portable;
+use serde::{Deserialize, Serialize};
+
+use crate::arch::local_cpu;
+use crate::image::{Image, PAGE_BYTES};
+use crate::sys::memory::{self, Span};
+
+/// Offset of the record in the origin page. The page's start stays zero, because it replaces kernel data.
+pub(crate) const RECORD: u64 = 0xc00;
+const RECORD_BYTES: usize = 0x100;
+/// Offset of an endless loop, in which a thread waits while it passes from one tracer to another.
+pub(crate) const SPIN: u64 = 0xd00;
+/// Offset of the trampolines to the current kernel's vDSO.
+pub(crate) const TRAMPOLINES: u64 = 0xe00;
+
+const MAGIC: &[u8] = b"afield origin 1\n";
+
+/// What a process retains from the machines that it has run on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The CPU on which the program was executed.
+    pub cpu: Cpu,
+    /// The features of that CPU that were hidden from the program's libraries.
+    pub hidden: Features,
+    /// The address of the origin page, if the process has one.
+    pub(crate) page: Option<u64>,
+    /// The copy of the previous kernel's vDSO, unless that is the one above the origin page.
+    pub(crate) retired_vdso: Option<Span>,
+    /// The register components that the process was permitted to use on any of these machines.
+    pub(crate) permitted_components: u64,
+}
+
+impl Origin {
+    /// Reads the record of a process that has been moved between different machines.
+    pub fn recorded(tid: i32) -> Option<Self> {
+        let mut auxiliary = std::fs::read(format!("/proc/{tid}/auxv")).ok()?;
+        let page = u64::from_ne_bytes(*vdso_entry(&mut auxiliary)?).checked_sub(PAGE_BYTES)?;
+        let mut record = [0; RECORD_BYTES];
+        memory::read(tid, page + RECORD, &mut record).ok()?;
+        let origin: Self = postcard::from_bytes(record.strip_prefix(MAGIC)?).ok()?;
+        (origin.page == Some(page)).then_some(origin)
+    }
+
+    /// The origin of any process on this machine.
+    pub fn of(tid: i32) -> Self {
+        Self::recorded(tid).unwrap_or_else(|| Self {
+            cpu: local_cpu(),
+            hidden: portable::hidden(&std::fs::read(format!("/proc/{tid}/environ")).unwrap_or_default()),
+            ..Self::default()
+        })
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        // Integers always serialize.
+        postcard::to_extend(self, MAGIC.to_vec()).unwrap_or_default()
+    }
+}
+
+/// The value of `AT_SYSINFO_EHDR` in an auxiliary vector.
+pub(crate) fn vdso_entry(auxiliary: &mut [u8]) -> Option<&mut [u8; 8]> {
+    let mut entries = auxiliary.chunks_exact_mut(16);
+    entries
+        .find(|entry| entry.starts_with(&libc::AT_SYSINFO_EHDR.to_ne_bytes()))?
+        .last_chunk_mut()
+}
+
+/// Removes the copy of the previous kernel's vDSO from a captured image, so that copies do not accumulate.
+pub(crate) fn drop_retired_vdso(image: &mut Image) {
+    let Some(copy) = image.origin.retired_vdso.take() else {
+        return;
+    };
+    let mut addresses = image
+        .threads
+        .iter()
+        .map(|thread| thread.registers.instruction_pointer());
+    if image.signal_frames.is_empty() && !addresses.any(|address| (copy.start..copy.end).contains(&address)) {
+        image.mappings.retain(|mapping| mapping.span != copy);
+    }
+}
