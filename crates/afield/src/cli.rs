@@ -146,6 +146,9 @@ pub struct Run {
     /// Never come home by itself; calls that are possible only at home fail
     #[arg(long, conflicts_with = "spread")]
     pub stay: bool,
+    /// Hide CPU features that home lacks, so that the job can always come home
+    #[arg(long)]
+    pub portable: bool,
     /// Name system calls that are not possible afield, once each
     #[arg(short, long)]
     pub verbose: bool,

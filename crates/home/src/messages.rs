@@ -22,7 +22,7 @@ use crate::spread::returned::ParentSupervisor;
 use crate::sys::stream::Course;
 
 /// Version of these messages.
-pub const PROTOCOL: u32 = 22;
+pub const PROTOCOL: u32 = 23;
 
 /// First message of both sides.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -199,11 +199,15 @@ pub enum ToSupervisor {
     Used(Used),
     /// The process of such a program is at home again, and goes on there.
     Returned(u32),
+    /// The program of this process, or of a descendant, has hit an instruction that its node lacks.
+    MissingInstruction(u32),
 }
 
 /// How a node is that can be used.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Capacity {
+    /// How the node's CPU compares with home's.
+    pub cpu: afield_sched::CpuMatch,
     /// CPUs that programs may use there.
     pub cpus: u32,
     /// The shortest round trip on the link, where it is measured: later ones have waited for what else was sent.

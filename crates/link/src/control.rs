@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 
+use afield_abi::arch::native::cpu::Features;
 use afield_rpc::endpoint::Connection;
 use afield_rpc::stages::Served;
 use afield_rpc::{CallError, interface};
@@ -66,6 +67,10 @@ pub trait Node {
     /// A guest that [crashes](Home::crashes) does not go home: it dies here.
     #[maybe]
     fn dies(&self, pid: u32);
+
+    /// Answers [`Home::needs_cpu`]: the guest continues here, unless it has been moved.
+    #[maybe]
+    fn keep_cpu(&self, pid: u32);
     /// The guests that there are, so that home can end those whose deputies are no more.
     #[at_least_once(timeout = "5s")]
     #[later]
@@ -196,6 +201,10 @@ pub trait Home {
     /// [`Node::dies`].
     #[maybe]
     fn crashes(&self, pid: u32, core: u64);
+
+    /// A guest may need another CPU. It is stopped until it has been moved, or until [`Node::keep_cpu`].
+    #[maybe]
+    fn needs_cpu(&self, pid: u32, need: CpuNeed);
     /// A call was refused because it is not possible afield.
     #[maybe]
     fn unsupported(&self, pid: u32, call: u32, errno: i32);
@@ -248,6 +257,20 @@ pub trait Home {
     /// This way leads nowhere any more.
     #[maybe]
     fn part(&self, way: u64);
+}
+
+/// Why a guest may need another CPU than its node's.
+#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
+pub enum CpuNeed {
+    /// An instruction has raised `SIGILL`.
+    Instruction {
+        /// The instruction's address.
+        address: u64,
+        /// The features of the CPU on which the program was executed.
+        origin: Features,
+    },
+    /// The guest has executed a program with this option, such as `-march=native`.
+    NativeFlag(String),
 }
 
 /// A guest's connection to a mailbox.

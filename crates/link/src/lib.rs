@@ -55,4 +55,4 @@ pub mod upgrade;
 pub mod wire;
 
 /// Version of everything in this crate that the peer sees. Both ends must agree on it exactly.
-pub const PROTOCOL: u32 = 28;
+pub const PROTOCOL: u32 = 29;

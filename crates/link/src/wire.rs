@@ -4,6 +4,7 @@
 //! serde types in postcard's format. Everything a peer sends is checked where it is decoded: lengths against the
 //! frame, counts against the bounds named here.
 
+use afield_abi::arch::native::cpu::Cpu;
 use afield_plain::{I64, Plain, U32, U64};
 use afield_rpc::Offer;
 use serde::{Deserialize, Serialize};
@@ -118,6 +119,12 @@ pub struct Welcome {
     pub file_systems: u32,
     /// What the node can be asked to do.
     pub interfaces: Vec<Offer>,
+    /// The release of the node's kernel.
+    pub kernel: String,
+    /// The model name of the node's CPU.
+    pub cpu_model: String,
+    /// The features of the node's CPU.
+    pub cpu: Cpu,
 }
 
 /// A peer's words as they can be shown to a user: on one line, without control characters, at most 500 characters.

@@ -123,6 +123,12 @@ impl Node for Server {
         Ok(())
     }
 
+    fn keep_cpu(&self, pid: u32) -> Result<(), SessionError> {
+        let resume = Box::new(move |tracer: &mut Tracer| tracer.keep_cpu(pid));
+        self.doors.tracer.give(Order::Do(trace::Task(resume)));
+        Ok(())
+    }
+
     fn dies(&self, pid: u32) -> Result<(), SessionError> {
         let die = Box::new(move |tracer: &mut Tracer| tracer.dies_here(pid));
         self.doors.tracer.give(Order::Do(trace::Task(die)));

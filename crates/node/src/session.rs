@@ -499,6 +499,9 @@ fn welcome(
         keeps_contents,
         file_systems: file_systems as u32,
         interfaces: vec![NODE_INTERFACE.offer()],
+        kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
+        cpu_model: afield_image::local_cpu_model().to_owned(),
+        cpu: afield_image::local_cpu(),
     };
     writer.write_frame(Kind::Welcome, 0, &[&wire::encode(&message)?])
 }

@@ -25,7 +25,7 @@ pub use homeward::{Burden, Done, Homeward, Loss};
 pub use load::Load;
 pub use planner::{NodeId, Pins, Placement, Planner, Relocation, Site, Ticket, Why};
 pub use profiles::{Estimate, FormatError, Known, Profiles, Use};
-pub use program::Program;
+pub use program::{CpuMatch, Program};
 pub use queues::{Line, RunQueues};
 pub use random::Random;
 pub use starts::Starts;

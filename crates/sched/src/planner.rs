@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::profiles::{Estimate, Profiles, Use};
-use crate::{Load, Program, Random};
+use crate::{CpuMatch, Load, Program, Random};
 
 mod moves;
 
@@ -146,6 +146,7 @@ const TICKETS_MAX: usize = 1 << 16;
 /// A machine as the planner sees it.
 #[derive(Debug, Clone, Default)]
 struct Machine {
+    cpu: CpuMatch,
     /// Its latest report, and when it came.
     report: Option<(Load, Duration)>,
     /// Thousandths of CPUs that the programs placed there take. On a node each has one of its own.
@@ -246,6 +247,18 @@ impl Planner {
         self.nodes.push(Machine::default());
         self.names.insert(name.to_owned(), node);
         node
+    }
+
+    /// Records how a node's CPU compares with home's.
+    pub fn set_cpu(&mut self, node: NodeId, cpu: CpuMatch) {
+        self.machine(Site::Node(node)).cpu = cpu;
+    }
+
+    /// Keeps a program that has hit a missing instruction off nodes that lack features of home's CPU.
+    pub fn missed_instruction(&mut self, ticket: Ticket) {
+        if let Some(followed) = self.tickets.get(&ticket.0) {
+            self.profiles.learn_missed_instruction(&followed.program);
+        }
     }
 
     /// A machine has reported its load.
@@ -484,6 +497,7 @@ impl Planner {
         }
         let home_speed = self.home.speed();
         let usual = self.usual_busy();
+        let cpu = self.profiles.required_cpu(program);
         let mut best: Option<(f64, u32)> = None;
         for (number, machine) in self.nodes.iter().enumerate() {
             let Some((load, _)) = &machine.report else {
@@ -491,7 +505,7 @@ impl Planner {
             };
             let room = machine.room(now, usual);
             let memory = load.memory_free.saturating_sub(machine.recent_memory);
-            if load.closed || room < CPU_PART_MIN || memory < estimate.memory {
+            if load.closed || machine.cpu < cpu || room < CPU_PART_MIN || memory < estimate.memory {
                 continue;
             }
             let start = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());

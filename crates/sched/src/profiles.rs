@@ -6,7 +6,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::Program;
+use crate::{CpuMatch, Program};
+
+/// The fact that a program has hit a missing instruction. A fact is stored as an empty profile under a key of
+/// its own, which leaves the file format unchanged.
+const MISSED_INSTRUCTION: &str = "missed instruction";
 
 /// First bytes of stored profiles; a change of the format changes the number.
 const FORMAT: &[u8] = b"afield programs 2\n";
@@ -205,6 +209,24 @@ impl Profiles {
                 .find_map(|key| self.by_key.get(key))
                 .is_some_and(|profile| profile.executes),
         }
+    }
+
+    /// The CPU that a node must have for this program.
+    pub(crate) fn required_cpu(&self, program: &Program) -> CpuMatch {
+        match self.by_key.contains_key(&program.fact_key(MISSED_INSTRUCTION)) {
+            true => program.cpu.max(CpuMatch::Superset),
+            false => program.cpu,
+        }
+    }
+
+    /// Records that programs with this name need all of home's CPU features.
+    pub(crate) fn learn_missed_instruction(&mut self, program: &Program) {
+        self.changes += 1;
+        self.by_key
+            .entry(program.fact_key(MISSED_INSTRUCTION))
+            .or_default()
+            .used = self.changes;
+        self.shrink();
     }
 
     /// A run has ended.

@@ -22,6 +22,22 @@ pub(crate) const LEVELS: usize = 3;
 pub struct Program {
     name: String,
     keys: [u64; LEVELS],
+    /// The CPU that the program's arguments require.
+    pub(crate) cpu: CpuMatch,
+}
+
+/// How a machine's CPU compares with home's. Each variant also satisfies a requirement for the ones before it.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+pub enum CpuMatch {
+    /// The CPU may lack features of home's.
+    Other,
+    /// The CPU has all features of home's.
+    Superset,
+    /// The CPU has the same model and features as home's.
+    #[default]
+    Same,
 }
 
 impl Program {
@@ -53,7 +69,18 @@ impl Program {
         Self {
             name: String::from_utf8_lossy(name).into_owned(),
             keys: [subject.0, kind.0, by_name.0],
+            cpu: CpuMatch::Other,
         }
+    }
+
+    /// Restricts the program to machines with home's CPU, because its output depends on the CPU.
+    pub fn require_home_cpu(&mut self) {
+        self.cpu = CpuMatch::Same;
+    }
+
+    /// The key under which a fact about all programs with this name is stored.
+    pub(crate) fn fact_key(&self, fact: &str) -> u64 {
+        Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
     /// The last part of its path.

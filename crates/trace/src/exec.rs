@@ -7,7 +7,7 @@ use std::ffi::CString;
 
 use tracing::debug;
 
-use super::{Resume, Thread, Tracer};
+use super::{Thread, Tracer};
 use crate::sys::inodes::fuse_node;
 use crate::sys::ptrace;
 use afield_guests::status::{arguments_of, digest, name_of};
@@ -67,11 +67,12 @@ impl Tracer {
         if self.has_come(tid, pid) {
             return;
         }
-        self.report_program(pid, tid);
-        self.go_on(tid, Resume::Run(0));
+        let arguments = arguments_of(tid).ok();
+        self.report_program(pid, tid, arguments.clone());
+        self.start_program(tid, pid, &arguments.unwrap_or_default());
     }
 
-    fn report_program(&mut self, pid: u32, tid: i32) {
+    fn report_program(&mut self, pid: u32, tid: i32, arguments: Option<Vec<u8>>) {
         let Some(process) = self.processes.get_mut(&pid) else {
             return;
         };
@@ -89,7 +90,7 @@ impl Tracer {
             process.program = program;
         }
         let early = std::mem::take(&mut process.early_signals);
-        match name_of(tid).zip(arguments_of(tid).ok()) {
+        match name_of(tid).zip(arguments) {
             Some((name, arguments)) => {
                 if let Some(process) = self.mount.guests.lock().process_mut(pid) {
                     process.title = digest(&arguments);

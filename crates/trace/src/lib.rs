@@ -5,6 +5,7 @@
 
 mod attached;
 mod clone_pidfd;
+mod cpu;
 mod crash;
 mod descriptors;
 mod exec;
@@ -104,6 +105,7 @@ struct Thread {
     attached: Option<attached::Attached>,
     /// A signal is pending for it of which its process dies at home.
     dying: bool,
+    cpu_request: cpu::CpuRequest,
     /// The call that it is in takes a capability from it.
     gives_up_ownership: bool,
 }
@@ -130,6 +132,7 @@ impl Thread {
             ending: false,
             attached: None,
             dying: false,
+            cpu_request: cpu::CpuRequest::None,
             gives_up_ownership: false,
         }
     }

@@ -149,7 +149,10 @@ impl Tracer {
     /// Whether a thread stays where it stops.
     pub(super) fn stays(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| {
-            let is_wanted = thread.attached.is_some() || thread.dying || self.is_to_be_still(thread.pid);
+            let is_wanted = thread.attached.is_some()
+                || thread.dying
+                || matches!(thread.cpu_request, crate::cpu::CpuRequest::Pending(_))
+                || self.is_to_be_still(thread.pid);
             is_wanted && !self.has_borrowed(thread.pid)
         })
     }

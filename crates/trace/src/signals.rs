@@ -326,6 +326,9 @@ impl Tracer {
             self.tell(self.mount.home.stop(pid, signal as u32));
             return self.go_on(tid, Resume::Run(0));
         }
+        if signal == libc::SIGILL && self.intercept_sigill(tid, pid) {
+            return;
+        }
         self.give_true_info(tid, pid);
         if signal != libc::SIGCONT && State::of(tid).is_ok_and(|state| state.drops(signal)) {
             // Another guest has sent what nobody hears. The kernel stops the thread for it only because it is traced.

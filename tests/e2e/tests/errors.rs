@@ -146,6 +146,9 @@ fn peer_of_another_version() {
         carrier.keep().unwrap();
         let (mut reader, writer) = stream::split(Socket::Carried(carrier)).unwrap();
         let welcome = Welcome {
+            kernel: String::new(),
+            cpu_model: String::new(),
+            cpu: Default::default(),
             protocol: afield_link::PROTOCOL + 1,
             version: "99.0".into(),
             refusal: None,

@@ -232,6 +232,10 @@ impl Node for Asked {
         Ok(())
     }
 
+    fn keep_cpu(&self, _: u32) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn dies(&self, _: u32) -> Result<(), ()> {
         Ok(())
     }
@@ -400,6 +404,10 @@ impl Home for Asked {
     }
 
     fn stop(&self, _: u32, _: u32) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn needs_cpu(&self, _: u32, _: afield_link::control::CpuNeed) -> Result<(), ()> {
         Ok(())
     }
 

@@ -76,6 +76,9 @@ fn frames() {
 #[test]
 fn first_words() {
     let welcome = Welcome {
+        kernel: String::new(),
+        cpu_model: String::new(),
+        cpu: Default::default(),
         protocol: afield_link::PROTOCOL,
         version: "0.1.0".into(),
         refusal: Some("no".into()),

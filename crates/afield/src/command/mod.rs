@@ -92,6 +92,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.on = run.on;
             options.verbose = run.verbose;
             options.spread = run.spread;
+            options.portable = run.portable;
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));
             run::run(run.command, queue, run.stay, &options)
         }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use afield_abi::arch::native::cpu::Hazard;
 use afield_home::agent::client;
+use afield_home::agent::cpu::Platform;
 use afield_home::agent::load::NodeState;
 use afield_home::place::Place;
 use afield_home::trust::TrustedNodes;
@@ -41,7 +43,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     } else if states.is_empty() {
         "no node is known: `afield trust add NAME HOST:PORT --ask` adds one\n".to_owned()
     } else {
-        table(&states)
+        table(&states) + &platforms(&states)
     };
     output(&text)?;
     Ok(0)
@@ -116,6 +118,7 @@ pub fn state_of(state: &NodeState) -> &'static str {
 fn object(state: &NodeState) -> serde_json::Value {
     let load = state.load.as_ref().ok();
     let used_for = state.commands.iter();
+    let platform = state.platform.as_ref();
     json!({
         "node": state.node,
         "reachable": load.is_some(),
@@ -128,6 +131,12 @@ fn object(state: &NodeState) -> serde_json::Value {
         "speed": load.map(relative_speed),
         "rtt_seconds": state.round_trip.map(|time| time.as_secs_f64()),
         "guests": load.map(|load| load.guests),
+        "kernel": platform.map(|platform| &platform.kernel),
+        "cpu": platform.map(|platform| &platform.cpu),
+        "cpu_features_missing": platform.map(|platform| platform.missing.names().collect::<Vec<_>>()),
+        "cpu_features_extra": platform.map(|platform| platform.extra.names().collect::<Vec<_>>()),
+        "can_move_there": platform.map(|platform| platform.outbound.is_none()),
+        "can_move_home": platform.map(|platform| platform.inbound.is_none()),
         "used_for": used_for
             .map(|(name, count)| (name.clone(), (*count).into()))
             .collect::<serde_json::Map<_, _>>(),
@@ -173,7 +182,45 @@ fn table(states: &[NodeState]) -> String {
     };
     let mut rows = vec![HEADINGS.map(str::to_owned)];
     rows.extend(states.iter().map(row));
-    let widths: Vec<usize> = (0..8)
+    align(&rows, 2)
+}
+
+/// A second table with the kernel and CPU of each reachable node.
+fn platforms(states: &[NodeState]) -> String {
+    let mut rows = vec![["NODE", "KERNEL", "CPU", "MOVES"].map(str::to_owned)];
+    for state in states {
+        if let Some(platform) = &state.platform {
+            rows.push([
+                state.node.clone(),
+                platform.kernel.clone(),
+                platform.cpu.clone(),
+                possible_moves(platform),
+            ]);
+        }
+    }
+    match rows.len() {
+        1 => String::new(),
+        _ => format!("\n{}", align(&rows, 3)),
+    }
+}
+
+fn possible_moves(platform: &Platform) -> String {
+    let outbound = match platform.outbound {
+        None => "there and back".to_owned(),
+        Some(hazard) => format!("there only with --force: it {hazard}"),
+    };
+    match platform.inbound {
+        None => outbound,
+        Some(hazard @ Hazard::Missing(_)) => {
+            format!("{outbound}; jobs started there need --portable to come home, which {hazard}")
+        }
+        Some(hazard) => format!("{outbound}; jobs started there cannot come home, which {hazard}"),
+    }
+}
+
+/// Lays out a table. The first `text_columns` and the last column are aligned left, the others right.
+fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> String {
+    let widths: Vec<usize> = (0..N - 1)
         .map(|column| {
             rows.iter()
                 .map(|row| row[column].chars().count())
@@ -182,16 +229,16 @@ fn table(states: &[NodeState]) -> String {
         })
         .collect();
     let mut text = String::new();
-    for row in &rows {
+    for row in rows {
         let mut line = String::new();
         for (column, width) in widths.iter().enumerate() {
             let field = &row[column];
-            line += &match column {
-                0 | 1 => format!("{field:<width$} "),
-                _ => format!("{field:>width$} "),
+            line += &match column < text_columns {
+                true => format!("{field:<width$} "),
+                false => format!("{field:>width$} "),
             };
         }
-        line += &row[8];
+        line += &row[N - 1];
         text += line.trim_end();
         text.push('\n');
     }
@@ -204,6 +251,7 @@ mod tests {
 
     fn state(node: &str, load: Result<Load, String>) -> NodeState {
         NodeState {
+            platform: None,
             node: node.to_owned(),
             load,
             round_trip: Some(Duration::from_micros(300)),

@@ -16,6 +16,10 @@ use crate::sys;
 pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Options) -> Result<u8, Failure> {
     let settings = Settings::load(options)?;
     let agent_arguments = agent_arguments(options);
+    if settings.portable.value {
+        let (name, value) = afield_home::agent::cpu::PORTABLE;
+        sys::process::set_variable(name, value);
+    }
     if settings.spread.value {
         if let Some(priority) = queue {
             // Room anywhere is enough: the command itself runs here.

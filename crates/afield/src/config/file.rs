@@ -12,7 +12,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use super::way::{IDLE_SECONDS, Way};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
 
-const KEYS: &str = "on, spread, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node";
+const KEYS: &str =
+    "on, spread, portable, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node";
 const AGENT_KEYS: &str = "idle_seconds_max, readers";
 const LINK_KEYS: &str = "grace_seconds";
 const FILES_KEYS: &str = "cache, ahead_answers_max, ahead_bytes_max, asked";
@@ -27,6 +28,7 @@ const COUNT_MAX: u64 = 4096;
 pub struct File {
     pub on: Option<(String, usize)>,
     pub spread: Option<(bool, usize)>,
+    pub portable: Option<(bool, usize)>,
     pub stay: Option<(Vec<String>, usize)>,
     pub go: Option<(Vec<String>, usize)>,
     pub verbose: Option<(bool, usize)>,
@@ -57,6 +59,7 @@ pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
         match name {
             "on" => file.on = Some(reader.string(name, value)?),
             "spread" => file.spread = Some(reader.truth(name, value)?),
+            "portable" => file.portable = Some(reader.truth(name, value)?),
             "stay" => file.stay = Some(reader.strings(name, value)?),
             "go" => file.go = Some(reader.strings(name, value)?),
             "verbose" => file.verbose = Some(reader.truth(name, value)?),

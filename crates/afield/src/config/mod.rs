@@ -135,6 +135,7 @@ pub struct Options {
     pub runtime_dir: Option<PathBuf>,
     pub on: Option<String>,
     pub spread: bool,
+    pub portable: bool,
     pub verbose: bool,
     pub idle_seconds_max: Option<u64>,
     pub readers: Option<u64>,
@@ -150,6 +151,8 @@ pub struct Settings {
     pub on: Setting<String>,
     /// The command runs here, and programs that it executes go to nodes.
     pub spread: Setting<bool>,
+    /// Whether to hide a node's extra CPU features from jobs.
+    pub portable: Setting<bool>,
     /// Names of programs that stay here then.
     pub stay: Setting<Vec<String>>,
     /// Names of programs that go to a node whenever one has room.
@@ -254,6 +257,12 @@ impl Settings {
                 ("--spread", options.spread.then_some(true)),
                 ("AFIELD_SPREAD", truth(environment, "AFIELD_SPREAD")?),
                 file.spread,
+                false,
+            ),
+            portable: choose(
+                ("--portable", options.portable.then_some(true)),
+                ("AFIELD_PORTABLE", truth(environment, "AFIELD_PORTABLE")?),
+                file.portable,
                 false,
             ),
             stay: choose(
@@ -530,6 +539,12 @@ impl fmt::Display for Settings {
         let directory = self.runtime_dir.value.to_string_lossy();
         line(f, "on", &quoted(&self.on.value), &self.on.source)?;
         line(f, "spread", &self.spread.value.to_string(), &self.spread.source)?;
+        line(
+            f,
+            "portable",
+            &self.portable.value.to_string(),
+            &self.portable.source,
+        )?;
         for (key, names) in [("stay", &self.stay), ("go", &self.go)] {
             let value = toml::Value::from(names.value.clone());
             line(f, key, &value.to_string(), &names.source)?;

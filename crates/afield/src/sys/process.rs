@@ -322,3 +322,9 @@ fn read_once(mut file: File, limit: Duration) -> io::Result<Vec<u8>> {
     report.truncate(length);
     Ok(report)
 }
+
+/// Sets an environment variable for a job. The process must still have only one thread.
+pub fn set_variable(name: &str, value: &str) {
+    // SAFETY: `afield run` has one thread until it has started its job, so no other can read the environment.
+    unsafe { std::env::set_var(name, value) }
+}

@@ -126,6 +126,8 @@ pub struct EntryStatus {
     pub stays: bool,
     /// Its guest is being brought home to dump core there.
     pub crashes: bool,
+    /// The session whose request for another CPU is being handled.
+    pub needs_cpu: Option<u64>,
     /// What it has said to its guest while that is being moved.
     pub news: Option<News>,
     /// From where its guest was moved, the last time last, and how often altogether.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use afield_link::control::{GuestUse, Load};
 use serde::{Deserialize, Serialize};
 
+use super::cpu::Platform;
 use super::listener::STACK_BYTES;
 use super::session::Session;
 use super::{Agent, lock};
@@ -32,6 +33,8 @@ pub struct NodeState {
     pub commands: Vec<(String, u32)>,
     /// What each of its guests has used.
     pub uses: Vec<GuestUse>,
+    /// The node's kernel and CPU, if it can be reached.
+    pub platform: Option<Platform>,
 }
 
 impl Agent {
@@ -51,6 +54,7 @@ impl Agent {
                 round_trip: None,
                 commands: Vec::new(),
                 uses: Vec::new(),
+                platform: None,
             })
             .collect();
         let count = nodes.len();
@@ -87,11 +91,13 @@ impl Agent {
             round_trip: None,
             commands: Vec::new(),
             uses: Vec::new(),
+            platform: None,
         };
         match session {
             Err(error) => state.load = Err(without_numbers(&error.to_string())),
             Ok(session) => {
                 state.load = session.load();
+                state.platform = Some(Platform::of(&session.welcome));
                 state.round_trip = session
                     .link()
                     .transport

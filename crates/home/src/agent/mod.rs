@@ -8,6 +8,7 @@ mod beginning;
 pub mod client;
 mod contact;
 mod coordination;
+pub mod cpu;
 mod debugging;
 mod deputies;
 mod executed;
@@ -199,6 +200,7 @@ struct Agent {
     returned: returned::Returned,
     /// Processes that are being moved.
     movers: movers::Movers,
+    faults: cpu::Faults,
 }
 
 /// What changes all the time.
@@ -281,7 +283,9 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         kept_asked: Mutex::default(),
         returned: returned::Returned::default(),
         movers: movers::Movers::default(),
+        faults: cpu::Faults::default(),
     });
+    agent.start_monitor().map_err(failed("the socket for locks, mail and names"))?;
     let asked = agent.options.asked.clone();
     if agent.options.generosity != Generosity::NONE
         && let Err(error) = files::prefetch::recall(&asked)
@@ -438,7 +442,11 @@ impl Agent {
         let processes = self.process_count();
         let mut state = lock(&self.state);
         let is_starting = state.starting > 0 || self.logins.is_busy();
-        if processes > 0 || is_starting || self.holdings.in_use.load(Ordering::Relaxed) {
+        if processes > 0
+            || afield_image::monitor::is_active()
+            || is_starting
+            || self.holdings.in_use.load(Ordering::Relaxed)
+        {
             state.used_ms = now_ms();
             // Somebody has to look again; there is no hurry.
             return Some(idle.clamp(Duration::from_millis(100), Duration::from_secs(2)));

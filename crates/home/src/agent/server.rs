@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use afield_link::control::{
-    ARGUMENTS_BYTES_MAX, DESCRIPTORS_TOLD, DescriptorChange, Held, Home, NAME_BYTES_MAX, OPENED_TOLD, PROGRAM,
+    ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_TOLD, DescriptorChange, Held, Home, NAME_BYTES_MAX,
+    OPENED_TOLD, PROGRAM,
 };
 use afield_link::wire::{self, SpawnError, Usage};
 use afield_rpc::{Answer, CallError};
@@ -145,6 +146,10 @@ impl Home for Server<'_> {
             }
             None => Ok(self.session.node.release(pid)?),
         }
+    }
+
+    fn needs_cpu(&self, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
+        self.session.needs_cpu(pid, need)
     }
 
     fn crashes(&self, pid: u32, core: u64) -> Result<(), SessionError> {

@@ -84,6 +84,11 @@ impl Supervisor {
         let _ = self.tell(&ToSupervisor::Used(used));
     }
 
+    /// Reports that a program has hit an instruction that its node lacks.
+    pub fn tell_missing_instruction(&self, pid: u32) {
+        let _ = self.tell(&ToSupervisor::MissingInstruction(pid));
+    }
+
     /// Tells it that a program has come home.
     pub fn tell_returned(&self, pid: u32) {
         let _ = self.tell(&ToSupervisor::Returned(pid));
@@ -260,6 +265,7 @@ impl Agent {
                     while !session.is_over() {
                         let node = Capacity {
                             cpus: session.welcome.cpus,
+                            cpu: super::cpu::compare(&session.welcome.cpu),
                             round_trip: session
                                 .writer
                                 .status()

@@ -214,7 +214,7 @@ impl Agent {
     }
 
     /// Writes a line on the terminal of a job, if it has one.
-    fn tell_job(&self, job: u32, text: &str) {
+    pub(super) fn tell_job(&self, job: u32, text: &str) {
         let of = |session: &Arc<Session>| Some((session.deputy(job)?, Arc::clone(session)));
         let found: Option<(Arc<DeputyEntry>, Arc<Session>)> = self.sessions().iter().find_map(of);
         match found {

@@ -1,18 +1,19 @@
 //! What is known of a process that is about to execute a program.
 
 use std::fs::{self, Metadata};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use afield_abi::native_flags;
 use afield_sched::Program;
 
 use super::sys::{self, Notification};
 
-/// Arguments that are looked at.
-const ARGUMENTS_MAX: usize = 64;
+/// Maximum number of arguments to read. The node finds a later `-march=native`, and sends the program home.
+const ARGUMENTS_MAX: usize = 512;
 
 /// Bytes of a path or an argument that are looked at.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -49,8 +50,27 @@ pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
         .take_while(|&address| address != 0)
         .map_while(|address| text(call.thread, address))
         .collect();
-    let program = Program::new(&path, &arguments);
+    let mut program = Program::new(&path, &arguments);
+    if has_native_flag(call.thread, &arguments.join(&0)) {
+        program.require_home_cpu();
+    }
     Some((path, program, status))
+}
+
+/// Whether NUL-separated arguments, or response files that they name, contain an option such as `-march=native`.
+fn has_native_flag(thread: u32, arguments: &[u8]) -> bool {
+    const FILE_BYTES_MAX: u64 = 1 << 20;
+    let in_file = |path| {
+        let path = path_from_here(thread, libc::AT_FDCWD, path);
+        let mut text = Vec::new();
+        // Reading a pipe would consume the compiler's input.
+        path.is_file()
+            && fs::File::open(path)
+                .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text))
+                .is_ok()
+            && native_flags::find(&text).is_some()
+    };
+    native_flags::find(arguments).is_some() || native_flags::response_files(arguments).any(in_file)
 }
 
 /// The text at an address, cut where it is too long.

@@ -81,6 +81,9 @@ impl Placing {
         let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
+        if let Some(state) = &state {
+            self.planner.set_cpu(node.id, state.cpu);
+        }
         let taken = self.planner.most_taken(node.id);
         node.load = state.map(|state| node_load(&state, taken));
         if node.load.is_none() {
@@ -123,6 +126,11 @@ impl Placing {
     /// A program at home executes another one.
     pub fn executes(&mut self, ticket: Ticket) {
         self.planner.executes(ticket);
+    }
+
+    /// Records that a program has hit an instruction that its node lacks.
+    pub fn missed_instruction(&mut self, ticket: Ticket) {
+        self.planner.missed_instruction(ticket);
     }
 
     /// A node did not take a program.

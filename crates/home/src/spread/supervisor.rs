@@ -797,6 +797,11 @@ impl Supervisor {
                     }
                 }
                 Ok(Some(ToSupervisor::Returned(process))) => self.stays(process),
+                Ok(Some(ToSupervisor::MissingInstruction(process))) => {
+                    if let Some(running) = self.running.get(process) {
+                        self.placing.missed_instruction(running.ticket);
+                    }
+                }
                 Ok(Some(ToSupervisor::Used(used))) => {
                     if self.used.len() < USED_MAX {
                         self.used.insert(used.pid, used);

@@ -72,6 +72,7 @@ impl Restore {
                     address.to_ne_bytes();
                 origin.page = Some(address - PAGE_BYTES);
             }
+            self.protect(area, libc::PROT_WRITE)?;
             self.write(address, &code, STEP)?;
             self.protect(area, libc::PROT_EXEC)?;
         }

@@ -104,6 +104,7 @@ impl Planner {
             let is_possible = followed.site != site
                 && followed.came_from != Some(site)
                 && machine.is_free_for_long(now)
+                && machine.cpu >= self.profiles.required_cpu(&followed.program)
                 && memory >= followed.memory;
             let room = machine.room(now, usual).min(1.0);
             is_possible.then(|| (cost + computing(left, home_speed, load) / room, site))

@@ -74,6 +74,9 @@ impl Played {
 
 fn welcome() -> Vec<u8> {
     let welcome = Welcome {
+        kernel: String::new(),
+        cpu_model: String::new(),
+        cpu: Default::default(),
         protocol: afield_link::PROTOCOL,
         version: "test".into(),
         refusal: None,

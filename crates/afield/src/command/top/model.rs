@@ -210,6 +210,7 @@ pub mod tests {
         Sample {
             at: began + Duration::from_secs(second),
             nodes: vec![NodeState {
+                platform: None,
                 node: "fast".to_owned(),
                 load: Ok(Load {
                     cpus: 4,

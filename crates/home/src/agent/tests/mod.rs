@@ -98,6 +98,10 @@ impl Asked for Heard {
         self.add(Said::Other(format!("hold {pid}")))
     }
 
+    fn keep_cpu(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("keep_cpu {pid}")))
+    }
+
     fn dies(&self, pid: u32) -> Result<(), String> {
         self.add(Said::Other(format!("dies {pid}")))
     }
@@ -295,6 +299,9 @@ impl Node {
         let (mut reader, writer) = split(Socket::Unix(theirs)).unwrap();
         reader.set_timeout(Some(Duration::from_secs(20))).unwrap();
         let welcome = Welcome {
+            kernel: String::new(),
+            cpu_model: String::new(),
+            cpu: Default::default(),
             protocol: afield_link::PROTOCOL,
             version: String::new(),
             refusal: None,

@@ -1,0 +1,76 @@
+//! Holds a guest that needs another CPU until home has moved it, or has decided that it stays.
+
+use afield_abi::native_flags;
+use afield_image::{IllegalInstruction, Origin};
+use afield_link::control::CpuNeed;
+
+use super::{Resume, Tracer, resume};
+
+/// A thread's progress in asking for another CPU.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum CpuRequest {
+    #[default]
+    None,
+    /// The thread stays stopped until home answers. The address is that of its faulting instruction, if any.
+    Pending(Option<u64>),
+    /// The guest stays here, so the next fault at this address is delivered.
+    Declined(u64),
+}
+
+impl Tracer {
+    /// Handles a `SIGILL` that another CPU may avoid. Returns false if the signal is to be delivered.
+    ///
+    /// The signal is discarded: wherever the thread continues, it executes the instruction again.
+    pub(super) fn intercept_sigill(&mut self, tid: i32, pid: u32) -> bool {
+        match IllegalInstruction::examine(tid) {
+            IllegalInstruction::Intended => return false,
+            IllegalInstruction::Emulated => self.go_on(tid, Resume::Run(0)),
+            IllegalInstruction::Missing(address) => {
+                if let Some(thread) = self.threads.get_mut(&tid)
+                    && thread.cpu_request == CpuRequest::Declined(address)
+                {
+                    thread.cpu_request = CpuRequest::None;
+                    return false;
+                }
+                let origin = Origin::of(tid).cpu.features;
+                self.request_cpu(tid, pid, CpuNeed::Instruction { address, origin });
+            }
+        }
+        true
+    }
+
+    /// Starts a newly executed program, after asking home if its arguments refer to the native CPU.
+    pub(super) fn start_program(&mut self, tid: i32, pid: u32, arguments: &[u8]) {
+        match native_flags::find(arguments) {
+            Some(flag) => self.request_cpu(tid, pid, CpuNeed::NativeFlag(flag.to_owned())),
+            None => self.go_on(tid, Resume::Run(0)),
+        }
+    }
+
+    fn request_cpu(&mut self, tid: i32, pid: u32, need: CpuNeed) {
+        let address = match need {
+            CpuNeed::Instruction { address, .. } => Some(address),
+            CpuNeed::NativeFlag(_) => None,
+        };
+        let mut threads = self.threads.values();
+        if !threads.any(|thread| thread.pid == pid && matches!(thread.cpu_request, CpuRequest::Pending(_))) {
+            self.tell(self.mount.home.needs_cpu(pid, need));
+        }
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            thread.cpu_request = CpuRequest::Pending(address);
+        }
+        // The thread can only be captured at an interrupt stop, which comes before its next instruction.
+        self.disturb(tid);
+        resume(tid, Resume::Run(0));
+    }
+
+    /// Resumes a guest that has asked for another CPU and stays on this one.
+    pub fn keep_cpu(&mut self, pid: u32) {
+        for thread in self.threads.values_mut().filter(|thread| thread.pid == pid) {
+            if let CpuRequest::Pending(address) = thread.cpu_request {
+                thread.cpu_request = address.map_or(CpuRequest::None, CpuRequest::Declined);
+            }
+        }
+        self.resume_parked(Some(pid));
+    }
+}
