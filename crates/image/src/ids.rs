@@ -14,7 +14,8 @@ pub fn notes_ids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>
         .collect();
     for piece in pieces {
         let Some((spans, mut bytes)) = pages::parse(piece) else {
-            return false;
+            // Contents of a memfd.
+            continue;
         };
         for span in spans {
             let (of_span, rest) = bytes.split_at(span.length() as usize);

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::image::{Image, PAGE_BYTES};
 use crate::maps::{Content, Mapping, flags};
+use crate::memory_file::Reader;
 use crate::sys::memory::{self, PIECES_MAX, Span};
 use crate::sys::pagemap::{self, Filter};
 
@@ -54,6 +55,8 @@ pub struct Pages {
     wanted: Vec<Wanted>,
     /// What has been found and not read yet, the next one last, and whether zeros among it are new.
     found: Vec<(Span, bool)>,
+    /// Memfds whose contents are still to be read.
+    files: Vec<Reader>,
     /// The process runs: pages may be gone when they are to be read.
     is_running: bool,
     /// What notes the writes that are looked for.
@@ -108,7 +111,8 @@ pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
         travels.then_some(Wanted {
             span: mapping.span,
             look: if all { Look::All } else { Look::Present },
-            zeros_are_new: all || matches!(mapping.content, Content::Anonymous { .. }),
+            // A private page of zeros may hide other contents of a memfd.
+            zeros_are_new: !mapping.is_private() || matches!(mapping.content, Content::Anonymous { .. }),
         })
     });
     wanted.collect()
@@ -126,15 +130,33 @@ impl Pages {
             pagemap: File::open(format!("/proc/{tid}/pagemap"))?,
             wanted,
             found: Vec::new(),
+            files: Vec::new(),
             is_running,
             tracker: None,
         })
+    }
+
+    /// Adds the contents of the memfd that the process has open under this number.
+    pub fn add_memory_file(&mut self, number: u32) {
+        self.files.push(Reader { number, offset: 0 });
+    }
+
+    /// Omits mappings, given in ascending order, whose contents reach the target in another way.
+    pub fn leave_out(&mut self, mappings: &[Span]) {
+        self.wanted
+            .retain(|wanted| !crate::reuse::contains(mappings, wanted.span));
     }
 
     /// Makes `piece` the next one, with at most so many bytes of memory, but at least a page; false if there is none. What was in it
     /// does not matter, but memory that was used lately is the fastest.
     pub fn next(&mut self, most_bytes: usize, piece: &mut Vec<u8>) -> io::Result<bool> {
         let room = (most_bytes as u64).max(PAGE_BYTES) / PAGE_BYTES * PAGE_BYTES;
+        while let Some(file) = self.files.last_mut() {
+            if file.next(self.tid, room, piece)? {
+                return Ok(true);
+            }
+            self.files.pop();
+        }
         loop {
             let mut taken: Vec<(Span, bool)> = Vec::new();
             let mut length = 0;

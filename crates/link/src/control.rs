@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::frame::{FrameError, Kind};
 use crate::moving::{MovedGuest, Refusal};
 use crate::secure::Fingerprint;
+use crate::sharing::{SharedDescriptors, Sharers};
 use crate::stream::{LinkError, Writer};
 use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 
@@ -87,10 +88,15 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUse>;
-    /// Other guests with which this one has memory in common, also by way of others: they can only be moved together.
+    /// The guests among `pids`, and all that share memory with them, directly or through others.
     #[at_least_once(timeout = "5s")]
     #[later]
-    fn sharers(&self, pid: u32) -> Vec<u32>;
+    fn sharers(&self, pids: Vec<u32>) -> Sharers;
+    /// Describes a guest's descriptors of shared objects, after its whole `group` has [departed](Self::depart) and before its pages are
+    /// requested. The target creates the group in this order.
+    #[at_most_once]
+    #[later]
+    fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
     /// The memory of a guest is to go ahead while it runs: from now on the pages that it writes are noted. Gives what it is now; of what it has open, only the files whose offset home
     /// keeps. And for how many nanoseconds it has stood still. [`stay`](Self::stay) ends it.
     #[at_most_once]

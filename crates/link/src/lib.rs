@@ -47,6 +47,7 @@ pub mod prefetch;
 pub mod promotion;
 pub mod resume;
 pub mod secure;
+pub mod sharing;
 pub mod stream;
 pub mod streams;
 pub mod sys;

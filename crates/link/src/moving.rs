@@ -93,7 +93,8 @@ pub struct MovedGuest {
     pub closed_on_execve: Vec<u32>,
     /// Files of home's tree that it has mapped, in the image's order ([`Inherited::File`]).
     pub mapped: Vec<Inherited>,
-    /// Other guests with which it has memory in common; for the target, those of them that are being made there.
+    /// From the source: its own pid if it may share memory, so that [`Node::shared`](crate::control::Node::shared) has to follow. For the
+    /// target: the members of its group that were created before it.
     pub sharers: Vec<u32>,
     /// Descriptors of files on which it may have record locks, which end when one of them is closed.
     pub locked: Vec<u32>,

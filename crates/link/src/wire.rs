@@ -174,8 +174,10 @@ pub enum Inherited {
     },
     /// The channel over which a process that a node has made ahead of its guest gets what that has open. Home never says so.
     Channel,
-    /// Memory that a guest has in common with another one, which is being made on the same node and has it open under this number.
-    Memory { pid: u32, number: u32 },
+    /// Shared memory of a process that is moved.
+    Memory(Box<crate::sharing::MemoryFile>),
+    /// The same open file as a descriptor of an earlier member of a group that is moved.
+    Borrowed { pid: u32, number: u32 },
 }
 
 /// A descriptor that a job starts with.

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use afield_link::control::{GuestUse, Load, MailSocket, Node, Statistics};
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::secure::Fingerprint;
+use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::wire::{MountPoint, Spawn, SpawnError};
 use afield_rpc::Answer;
 use serde::Serialize;
@@ -157,9 +158,19 @@ impl Node for Server {
         Ok(())
     }
 
-    fn sharers(&self, pid: u32, answer: Answer<Vec<u32>>) -> Result<(), SessionError> {
+    fn shared(
+        &self,
+        pid: u32,
+        group: Vec<u32>,
+        answer: Answer<Result<SharedDescriptors, Refusal>>,
+    ) -> Result<(), SessionError> {
+        self.moves.step(pid, Step::Shared(group, answer));
+        Ok(())
+    }
+
+    fn sharers(&self, pids: Vec<u32>, answer: Answer<Sharers>) -> Result<(), SessionError> {
         self.doors.with_memory(Box::new(move |doors| {
-            if let Err(error) = answer.send(&moving::sharers(&doors.mount.guests, pid)) {
+            if let Err(error) = answer.send(&moving::sharers(&doors.mount.guests, &pids)) {
                 debug!("telling home: {error}");
             }
         }));

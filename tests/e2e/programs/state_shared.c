@@ -1,9 +1,236 @@
 // Probes for the rows of crates/abi/src/state/shared.rs.
 #include "state.h"
 
-PROBE(UNSHARED_ANONYMOUS) {
-    int *word = (int *)MUST(mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
+#include <semaphore.h>
+#include <sys/file.h>
+#include <sys/socket.h>
+
+enum { PAGE = 4096 };
+
+static void *map(int fd, off_t offset) {
+    int anonymous = fd < 0 ? MAP_ANONYMOUS : 0;
+    return (void *)MUST(mmap(0, PAGE, PROT_READ | PROT_WRITE, MAP_SHARED | anonymous, fd, offset));
+}
+
+static int sized(int fd) {
+    MUST(ftruncate(MUST(fd), 3 * PAGE + 5));
+    return fd;
+}
+
+static int new_file(void) { return sized(open("file", O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0600)); }
+
+static const char *unique_name(void) {
+    static char name[64];
+    if (!*name)
+        snprintf(name, sizeof name, "/afield-probe-%d", getpid());
+    return name;
+}
+
+// A semaphore works only if all its users have the same page of the same kernel.
+static void take(sem_t *semaphore) {
+    struct timespec limit = {.tv_sec = time(NULL) + 50};
+    MUST(sem_timedwait(semaphore, &limit));
+}
+
+struct table {
+    sem_t ping, pong;
+};
+
+static struct table *new_table(int fd) {
+    struct table *table = map(fd, 0);
+    sem_init(&table->ping, 1, 0);
+    sem_init(&table->pong, 1, 0);
+    return table;
+}
+
+static void answer(struct table *table) {
+    for (int round = 0; round < 20; round++) {
+        take(&table->ping);
+        sem_post(&table->pong);
+    }
+}
+
+static void ask(struct table *table, pid_t child) {
+    for (int round = 0; round < 20; round++) {
+        sem_post(&table->ping);
+        take(&table->pong);
+    }
+    wait_for("child", child);
+}
+
+// Parent and child have only a mapping.
+static void share_mapping(int fd, bool names_child) {
+    struct table *table = new_table(fd);
+    close(fd);
+    pid_t child = CHILD(answer(table));
+    move_process(names_child ? child : getpid());
+    ask(table, child);
+}
+
+// They also have one open file description, and map it again after the move.
+static void share_descriptor(int fd) {
+    struct table *table = new_table(fd);
+    MUST(pwrite(fd, "abcde", 5, 3 * PAGE));
+    MUST(lseek(fd, 3 * PAGE, SEEK_SET));
+    int copy = MUST(dup(fd));
+    pid_t child = CHILD(answer(table); MUST(lseek(fd, 2, SEEK_CUR)));
+    move_here();
+    ask(map(fd, 0), child);
+    print_rest("unmapped part", copy);
+    CALL(lseek(fd, 0, SEEK_CUR));
+    CALL(fcntl(fd, F_GETFD));
+    CALL(fcntl(copy, F_GETFD));
+    MUST(ftruncate(fd, 9 * PAGE));
+    char *grown = (char *)MUST(mremap(table, PAGE, 9 * PAGE, MREMAP_MAYMOVE));
+    CALL(grown[3 * PAGE] + grown[8 * PAGE]);
+}
+
+PROBE(ANONYMOUS) { share_mapping(-1, false); }
+PROBE(ANONYMOUS__child) { share_mapping(-1, true); }
+
+PROBE(ANONYMOUS__alone) {
+    int *word = map(-1, 0);
     *word = 7;
     move_here();
     CALL(*word);
+}
+
+// The first and the last of three processes are connected only through the second.
+PROBE(ANONYMOUS__chain) {
+    struct table *one = new_table(-1);
+    pid_t child = CHILD({
+        struct table *other = new_table(-1);
+        MUST(madvise(one, PAGE, MADV_DONTFORK));
+        pid_t grandchild = CHILD(answer(other));
+        sem_post(&one->pong);
+        answer(one);
+        ask(other, grandchild);
+    });
+    take(&one->pong);
+    move_here();
+    ask(one, child);
+}
+
+// Members start and end during the move.
+PROBE(ANONYMOUS__forking) {
+    _Atomic long *words = map(-1, 0);
+    pid_t child = CHILD({
+        long count = 0;
+        for (; !words[0]; count++)
+            MUST(waitpid(CHILD(words[1]++; usleep(2000); words[1]++), NULL, 0));
+        CALL(2 * count - words[1]);
+    });
+    move_here();
+    words[0] = 1;
+    wait_for("child", child);
+}
+
+PROBE(MAPPED_FILE) { share_mapping(new_file(), false); }
+PROBE(MAPPED_FILE__open) { share_descriptor(new_file()); }
+
+// The process that is named only reads, and makes no call that would refresh a separate copy.
+PROBE(MAPPED_FILE__reader) {
+    int fd = new_file();
+    _Atomic long *word = map(fd, 0);
+    close(fd);
+    pid_t child = CHILD(for (;; usleep(1000)) ++*word);
+    MUST(mprotect(word, PAGE, PROT_READ));
+    move_here();
+    for (long first = *word; *word < first + 10;)
+        usleep(1000);
+    kill(child, SIGKILL);
+    wait_for("child", child);
+}
+
+PROBE(MAPPED_FILE__locked) {
+    int fd = new_file();
+    MUST(flock(fd, LOCK_EX));
+    share_mapping(MUST(dup(fd)), false);
+    CALL(flock(MUST(open("file", O_RDONLY)), LOCK_EX | LOCK_NB));
+}
+
+PROBE(REMOVED_FILE) {
+    int fd = new_file();
+    MUST(unlink("file"));
+    share_mapping(fd, false);
+}
+
+PROBE(REMOVED_FILE__open) {
+    int fd = sized(shm_open(unique_name(), O_RDWR | O_CREAT, 0600));
+    MUST(shm_unlink(unique_name()));
+    share_descriptor(fd);
+}
+
+PROBE(MAPPED_MEMORY_FILE) { share_descriptor(sized(memfd_create("probe", MFD_CLOEXEC))); }
+
+// The child maps it only after the move.
+PROBE(MAPPED_MEMORY_FILE__sealed) {
+    int fd = MUST(memfd_create("probe", MFD_ALLOW_SEALING));
+    MUST(pwrite(fd, "far", 3, 1L << 36));
+    MUST(fcntl(fd, F_ADD_SEALS, F_SEAL_GROW | F_SEAL_SHRINK));
+    struct gate moved = gate_new();
+    pid_t child = CHILD(gate_wait(&moved); answer(map(fd, 0)));
+    struct table *table = new_table(fd);
+    move_here();
+    gate_open(&moved);
+    ask(table, child);
+    CALL(fcntl(fd, F_GET_SEALS));
+    CALL(lseek(fd, -3, SEEK_END));
+    print_rest("end", fd);
+}
+
+PROBE(LOCKED_MEMORY_FILE) {
+    int fd = sized(memfd_create("probe", 0));
+    MUST(flock(fd, LOCK_EX));
+    share_descriptor(fd);
+}
+
+static sem_t *open_semaphore(void) {
+    sem_t *semaphore = sem_open(unique_name(), O_CREAT, 0600, 0);
+    MUST(semaphore == SEM_FAILED ? -1 : 0);
+    return semaphore;
+}
+
+PROBE(POSIX_OBJECT__removed) {
+    sem_t *semaphore = open_semaphore();
+    MUST(sem_unlink(unique_name()));
+    pid_t child = CHILD(take(semaphore));
+    move_here();
+    sem_post(semaphore);
+    wait_for("child", child);
+}
+
+// The child opens the name only after the move, like a worker that is still starting.
+PROBE(POSIX_OBJECT__named) {
+    unique_name();
+    struct gate moved = gate_new();
+    pid_t child = CHILD({
+        gate_wait(&moved);
+        until_state(getppid(), 'S');
+        sem_post(open_semaphore());
+    });
+    sem_t *semaphore = open_semaphore();
+    move_here();
+    gate_open(&moved);
+    take(semaphore);
+    wait_for("child", child);
+    CALL(sem_unlink(unique_name()));
+}
+
+// The end of the copy at the source must not count as the owner's death.
+PROBE(SHARED_MUTEX) {
+    pthread_mutex_t *mutex = map(new_file(), 0);
+    pthread_mutexattr_t attributes;
+    pthread_mutexattr_init(&attributes);
+    pthread_mutexattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED);
+    pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST);
+    pthread_mutex_init(mutex, &attributes);
+    struct gate locked = gate_new();
+    pid_t child = CHILD(pthread_mutex_lock(mutex); gate_open(&locked); pause());
+    gate_wait(&locked);
+    move_here();
+    HOLDS(pthread_mutex_trylock(mutex) == EBUSY);
+    kill(child, SIGKILL);
+    HOLDS(pthread_mutex_lock(mutex) == EOWNERDEAD);
+    wait_for("child", child);
 }

@@ -12,6 +12,7 @@ use afield_link::control::{
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::moving::{self, MailConnection, MovedGuest};
 use afield_link::secure::Fingerprint;
+use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
 use afield_rpc::client::Client;
 use afield_rpc::endpoint::{Connection, Endpoint};
@@ -268,8 +269,17 @@ impl Node for Asked {
         answer.send(&Vec::new()).map_err(|_| ())
     }
 
-    fn sharers(&self, _: u32, answer: Answer<Vec<u32>>) -> Result<(), ()> {
-        answer.send(&Vec::new()).map_err(|_| ())
+    fn sharers(&self, _: Vec<u32>, answer: Answer<Sharers>) -> Result<(), ()> {
+        answer.send(&Sharers::default()).map_err(|_| ())
+    }
+
+    fn shared(
+        &self,
+        _: u32,
+        _: Vec<u32>,
+        _: Answer<Result<SharedDescriptors, moving::Refusal>>,
+    ) -> Result<(), ()> {
+        Ok(())
     }
 
     fn precopy(&self, _: u32, _: Answer<Result<(MovedGuest, u64), moving::Refusal>>) -> Result<(), ()> {

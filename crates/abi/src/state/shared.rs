@@ -1,7 +1,13 @@
 //! State of shared memory.
 
-use super::CARRIED;
+use super::{CARRIED, REFUSED};
 
 rows! {
-    UNSHARED_ANONYMOUS: CARRIED, "shared anonymous memory that no other process maps", "";
+    ANONYMOUS: CARRIED, "shared anonymous memory", "processes that share it move as a group";
+    MAPPED_FILE: CARRIED, "a writable shared mapping of a file", "processes that map the file move as a group";
+    REMOVED_FILE: CARRIED, "a shared mapping of a removed file", "processes that map the file move as a group";
+    MAPPED_MEMORY_FILE: CARRIED, "a memfd with a shared mapping", "processes that map it or have it open move as a group";
+    LOCKED_MEMORY_FILE: REFUSED, "a lock on a mapped memfd", "move it after it has released the lock";
+    POSIX_OBJECT: CARRIED, "a POSIX semaphore or shared memory object", "its users move as a group, with their descendants if it still has a name";
+    SHARED_MUTEX: CARRIED, "a locked robust mutex in shared memory", "";
 }

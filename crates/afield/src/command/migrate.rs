@@ -111,8 +111,12 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>) -> Result<(), F
             false => format!("process {pid} stays where it is: {error}"),
         })
     })?;
+    let group = match moved.processes {
+        0 | 1 => String::new(),
+        count => format!(" in a group of {count} processes that share memory"),
+    };
     output(&format!(
-        "{pid} has moved from {} to {name}: {} of memory, it stood still for {}\n",
+        "{pid} has moved from {} to {name}{group}: {} of memory, it stood still for {}\n",
         moved.from,
         bytes(moved.bytes),
         span(moved.pause)

@@ -23,6 +23,7 @@
 //! | `reading` | what reading does to times of access |
 //! | `attributes`, `names`, `open`, `data`, `directory`, `extended`, `locks`, `working` | the operations |
 
+mod aliases;
 mod attributes;
 mod contents;
 mod credentials;
@@ -172,6 +173,7 @@ pub struct FileService {
     mounts: Mounts,
     credentials: Credentials,
     starts: Starts,
+    aliases: aliases::Aliases,
     /// Some guest has changed what it may do, or began with less than others.
     rights_differ: AtomicBool,
     /// Its part in the agent's registry of what nodes keep.
@@ -216,6 +218,7 @@ impl FileService {
             credentials: Credentials::of_this_thread()?,
             rights_differ: AtomicBool::new(false),
             starts: Starts::default(),
+            aliases: aliases::Aliases::default(),
             tells_contents: false,
             area: None,
             fd_channel: None,

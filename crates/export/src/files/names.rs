@@ -96,7 +96,8 @@ impl FileService {
     pub(super) fn lookup(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let name = request.component()?;
         let parent = self.nodes.get(request.header.node)?;
-        if let Some(node) = self.starts.find(request.header.pid, parent.id, name) {
+        let hidden = self.starts.find(request.header.pid, parent.id, name);
+        if let Some(node) = hidden.or_else(|| self.aliases.find(name)) {
             let descriptor = self.nodes.descriptor(&node, &self.credentials)?;
             let stat = stat_descriptor(&*descriptor)?;
             self.nodes.enter_again(&node);

@@ -380,6 +380,17 @@ impl Nodes {
         self.identities(identity).get(identity).cloned()
     }
 
+    /// The ids of the regular files with this device and inode number, on any mount.
+    pub fn with_number(&self, device: u64, inode: u64) -> Vec<u64> {
+        let shard = lock(&self.by_identity[inode as usize % SHARDS]);
+        let is_it = |of: &Identity| (of.device, of.inode, of.kind) == (device, inode, libc::S_IFREG);
+        shard
+            .values()
+            .filter(|node| is_it(&node.identity))
+            .map(|node| node.id)
+            .collect()
+    }
+
     /// Makes room for a node that has taken over the number of one that is gone: where times of birth are not kept, as on
     /// the file system of pseudo-terminals, nothing else tells them apart. The former keeps its id.
     pub fn supersede(&self, identity: &Identity) {

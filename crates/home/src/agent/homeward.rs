@@ -101,8 +101,8 @@ fn is_worth_it(pid: u32, header: &CallHeader) -> bool {
 }
 
 /// Has a thread of a debugger trace the program that it has started. If that fails, the program ends.
-fn have_traced(pid: u32, tracer: Option<&ThreadId>, traced: &[ThreadId]) {
-    let (Some(tracer), [traced]) = (tracer, traced) else {
+fn have_traced(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
+    let (Some(tracer), Some(traced)) = (tracer, traced) else {
         return;
     };
     if let Err(error) = debugging::have_traced(tracer.outer, traced.outer) {
@@ -162,13 +162,18 @@ impl Session {
         let brought = match other.filter(|other| is_afield(other.pid())) {
             Some(Other::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
             Some(Other::Tracer(pid, thread)) => {
-                let mut bring_tracer = |traced: &[ThreadId]| {
+                let mut bring_tracer = |group: &[ThreadId]| {
+                    let traced = group.first();
                     let mut trace = |tracer: &[ThreadId]| {
                         if let Some(thread) = thread {
                             have_traced(pid, tracer.iter().find(|other| other.inner == thread), traced);
                         }
                         Ok(())
                     };
+                    if !is_afield(pid) {
+                        // The two share memory, and have come together.
+                        return trace(group);
+                    }
                     let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
                     let brought = agent.bring_home_and(pid, Why::Call(name), how, &mut trace);
                     brought.map(drop).map_err(|why| {
@@ -186,6 +191,13 @@ impl Session {
         let Err(why) = brought else {
             return;
         };
+        if !self.has(guest) {
+            // It has left with its group, and makes the call again.
+            return;
+        }
+        if !lock(&guest.status).stays {
+            self.explain_stay(guest.pid, name, &why);
+        }
         tracing::info!(
             pid = guest.pid,
             "{name} is possible only at home, and it stays on {}: {why}",

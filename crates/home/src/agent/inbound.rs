@@ -4,9 +4,9 @@
 //! would fail is tried before, by a child ([`super::becoming`]). Then the deputy, which has opened what the program has open ([`Luggage`]), executes the program, and is stopped by the agent before the first instruction; the guest's
 //! memory and threads take the place of the new ones, and the process runs on, traced by nobody.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
-use std::os::fd::OwnedFd;
+mod sharing;
+
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -20,7 +20,6 @@ use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::{self, Descriptor, Inherited};
 use afield_sched::Loss;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
-use rustix::fs::{CWD, MemfdFlags, Mode, OFlags, memfd_create};
 use tracing::debug;
 
 use super::becoming::{OPTIONS, Parts, Trial, await_program, remake};
@@ -30,6 +29,7 @@ use super::memory::Pieces;
 use super::moving::{Failure, Moved, Passage, Progress, Watcher, told, told_of_guest};
 use super::moving_locks::record_locks;
 use super::outbound::HOME;
+use super::party::Party;
 use super::patience::Patience;
 use super::session::Session;
 use super::{Agent, lock};
@@ -37,6 +37,7 @@ use crate::channel::{ChannelError, Received};
 use crate::deputy::homecoming::{Luggage, first_mapped};
 use crate::messages::{FromDeputy, ToDeputy};
 use crate::sys::process;
+use sharing::SharedFiles;
 
 /// Longest wait for the deputy to open what the program has open.
 const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -86,49 +87,41 @@ impl Agent {
             Some(_) => "it is at home".to_owned(),
             None => "there is no such process".to_owned(),
         })?;
-        let passage = |deputy| Passage {
-            target: Arc::clone(&source),
-            source: Arc::clone(&source),
-            deputy,
-        };
-        let mut party = vec![passage(deputy)];
-        let others = party[0].sharers()?;
-        let _moving_too = self.movers.begin_with(&others)?;
-        for other in others {
-            let deputy = source.deputy(other);
-            party.push(passage(deputy.ok_or_else(|| {
-                Refusal::temporary(format!("process {other}, with which it shares memory, ends"))
-            })?));
-        }
-        let mut explained = Vec::with_capacity(party.len());
-        explained.extend(party.iter().map(|passage| source.explain(passage.deputy.pid)));
-        let _expected = self.returned.expect(&explained);
-        let mut precopy = match (why, party.as_slice()) {
-            (Why::Asked, [passage]) => take_precopy(passage, watcher)?,
+        let named = Passage::new(&source, &source, deputy);
+        let group = named.group()?;
+        let mut precopy = match (why, group.len()) {
+            (Why::Asked, 1) => take_precopy(&named, watcher)?,
             // A guest that has made a call waits anyway, and one that mostly waits writes little memory. Shared memory may be written by the other guests.
             _ => None,
         };
         let mut pause = precopy.as_ref().map_or(Duration::ZERO, |precopy| precopy.still);
-        let home = loop {
+        let (home, party, explained, _expected) = loop {
             let begun = Instant::now();
-            let mut departing = 0;
-            let result = come_home(
-                &party,
-                (why.guardian(self), matches!(why, Why::Waits(..))),
-                (&mut precopy, &mut departing),
-                watcher,
-            );
+            let mut party = Party::new(&named, precopy.is_some());
+            let departed = watcher(Progress::Stopping)
+                .map_err(Failure::from)
+                .and_then(|()| party.depart(group.clone(), &self.movers));
+            let explained: Vec<_> = party
+                .members
+                .iter()
+                .map(|member| source.explain(member.deputy.pid))
+                .collect();
+            let expected = self.returned.expect(&explained);
+            let result = departed.and_then(|guests| {
+                let how = (why.guardian(self), matches!(why, Why::Waits(..)));
+                come_home((&mut party, guests), how, precopy.take(), watcher)
+            });
             let failure = match result {
                 Ok(home) => {
                     home.run(before_it_runs(&home.threads).err());
                     pause += begun.elapsed();
-                    break home;
+                    break (home, party, explained, expected);
                 }
                 Err(failure) => failure,
             };
             pause += begun.elapsed();
             if let (Failure::Busy(refusal), Some(_)) = (&failure, &precopy) {
-                party[0].give_news_back();
+                named.give_news_back();
                 // If the link is gone, there is nobody to tell.
                 let waited = patience.wait(refusal.clone(), watcher);
                 waited.inspect_err(|_| drop(source.node.stay(pid)))?;
@@ -137,21 +130,30 @@ impl Agent {
             // It makes the call again if that was interrupted, and is told then that it fails.
             let refusal = Refusal::from(failure);
             let is_final = !refusal.is_temporary || patience.is_over();
-            lock(&party[0].deputy.status).stays |= why.is_call() && is_final;
-            for passage in &party[..departing] {
+            if let (Why::Call(call), true) = (why, is_final) {
+                // Before the guest continues: it may exit as soon as its call has failed.
+                source.explain_stay(pid, call, &refusal.why);
+                lock(&named.deputy.status).stays = true;
+            }
+            for passage in &party.members {
                 Homecoming::of(passage).go_back(passage);
+            }
+            if precopy.is_some() {
+                // If the link is gone, there is nobody to tell.
+                let _ = source.node.stay(pid);
             }
             return Err(refusal);
         };
         let mut first = None;
-        for ((passage, explained), bytes) in party.iter().zip(explained).zip(home.bytes) {
+        for ((passage, explained), bytes) in party.members.iter().zip(explained).zip(home.bytes) {
             let moved = Moved {
                 from: source.name.clone(),
                 to: HOME.to_owned(),
                 pause,
                 bytes,
+                processes: party.members.len(),
                 for_call: match why {
-                    Why::Call(call) if first.is_none() => Some(call.to_owned()),
+                    Why::Call(call) if party.is_named(passage) => Some(call.to_owned()),
                     _ => None,
                 },
                 loss: match why {
@@ -170,7 +172,7 @@ impl Agent {
                 explained.moves.1.push(moved.clone());
                 self.returned.add(explained);
             }
-            first.get_or_insert(moved);
+            first = first.or(party.is_named(passage).then_some(moved));
         }
         first.ok_or_else(|| "nobody comes home".into())
     }
@@ -214,7 +216,7 @@ impl<'a> Why<'a> {
     }
 }
 
-/// Called with a guest's threads when they are at home and do not run yet.
+/// Called with the threads of a guest's group when they are at home and do not run yet.
 pub(super) type BeforeItRuns<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
 /// A system call that fails at home as well.
@@ -228,7 +230,7 @@ pub(super) struct FailedCall {
 struct AtHome {
     /// Bytes of memory of each guest.
     bytes: Vec<u64>,
-    /// The threads of all guests, those of the first one first. `outer` is a thread's id at home, `inner` that on the node.
+    /// The threads of all guests, beginning with those of the requested one. `outer` is a thread's id at home, `inner` that on the node.
     threads: Vec<ThreadId>,
 }
 
@@ -255,57 +257,45 @@ impl AtHome {
     }
 }
 
-/// Has guests come home together, which have memory in common if they are several; that of a single one may be here already (`precopy`). After an error the first `departing` of
-/// them are to go on where they were.
+/// Brings stopped guests home; `precopy` is that of the requested one. After an error the members that are left in `party` have to be resumed.
 fn come_home(
-    party: &[Passage],
+    (party, departed): (&mut Party<'_>, Vec<MovedGuest>),
     (guardian, is_unasked): (Option<(&Agent, &Guardian)>, bool),
-    (precopy, departing): (&mut Option<Precopy>, &mut usize),
+    mut precopy: Option<Precopy>,
     watcher: &mut Watcher<'_>,
 ) -> Result<AtHome, Failure> {
-    let pids: Vec<u32> = party.iter().map(|passage| passage.deputy.pid).collect();
-    let mut memory = CommonMemory::default();
-    let mut guests = Vec::with_capacity(party.len());
-    let mut bytes = Vec::with_capacity(party.len());
-    for passage in party {
-        let name_it = |refusal: Refusal| match passage.deputy.pid == pids[0] {
-            true => refusal,
-            false => passage.name_sharer(refusal),
-        };
-        if let Err(refusal) = passage.keep_news() {
-            // Its memory is not wanted. If the link is gone, there is nobody to tell.
-            let _ = passage.source.node.stay(passage.deputy.pid);
-            return Err(name_it(refusal).into());
-        }
-        *departing += 1;
-        watcher(Progress::Stopping)?;
+    let mut shared = SharedFiles::new(&departed);
+    let (mut guests, mut bytes, mut attributes) = (Vec::new(), Vec::new(), Vec::new());
+    for (passage, guest) in party.members.iter().zip(departed) {
+        attributes.push(afield_sharing::pending_attributes(&guest.spawn.descriptors));
+        let precopy = precopy.take_if(|_| party.is_named(passage));
         let fetched =
-            Homecoming::of(passage).fetch(passage, precopy, (&pids, &mut memory, is_unasked), watcher);
-        let (guest, count) = fetched.map_err(|failure| match failure {
-            Failure::Busy(refusal) => Failure::Busy(name_it(refusal)),
-            other => name_it(other.into()).into(),
-        })?;
+            Homecoming::of(passage).fetch((passage, guest), precopy, (&mut shared, is_unasked), watcher);
+        let (guest, count) = fetched.map_err(|failure| party.blame(passage, failure))?;
         guests.push(guest);
         bytes.push(count);
     }
+    drop(shared);
     watcher(Progress::Making)?;
-    for (passage, guest) in party.iter().zip(&guests) {
-        let trial = Homecoming::of(passage).ask(ToDeputy::Return(Box::new(guest.luggage.clone())))?;
-        trial.run(&guest.image, &guest.parts())?;
+    for (passage, guest) in party.members.iter().zip(&guests) {
+        let trial = Homecoming::of(passage).ask(ToDeputy::Return(Box::new(guest.luggage.clone())));
+        let tried = trial.and_then(|trial| trial.run(&guest.image, &guest.parts()));
+        tried.map_err(|why| party.blame(passage, why))?;
     }
     // A user who has changed their mind still can.
     watcher(Progress::Copying(bytes.iter().sum()))?;
     if party
+        .members
         .iter()
         .any(|passage| passage.source.is_over() || !passage.source.has(&passage.deputy))
     {
         return Err("it has ended meanwhile".into());
     }
-    *departing = 0;
     let (mut threads, mut lost) = (Vec::new(), Vec::new());
-    for (passage, guest) in party.iter().zip(guests) {
+    for (passage, guest) in party.members.iter().zip(guests) {
         let pid = passage.deputy.pid;
         match Homecoming::of(passage).restore(guest, guardian) {
+            Ok(its) if party.is_named(passage) => drop(threads.splice(..0, its)),
             Ok(its) => threads.extend(its),
             Err(why) => {
                 let _ = process::kill(pid, libc::SIGKILL);
@@ -313,11 +303,17 @@ fn come_home(
             }
         }
     }
+    for (passage, attributes) in party.members.iter().zip(attributes) {
+        if let Err(error) = afield_sharing::set_attributes(passage.deputy.pid as i32, &attributes) {
+            tracing::warn!(pid = passage.deputy.pid, "sealing a memfd: {error}");
+        }
+    }
     let home = AtHome { bytes, threads };
     if lost.is_empty() {
         return Ok(home);
     }
     home.run(None);
+    party.members.clear();
     Err(lost.join("; ").into())
 }
 
@@ -328,21 +324,6 @@ fn is_directory(descriptor: &Descriptor) -> bool {
             flags & libc::O_DIRECTORY as u32 != 0
         }
         _ => false,
-    }
-}
-
-/// Memory that guests have in common, by its device and inode on their node.
-#[derive(Default)]
-struct CommonMemory(HashMap<((u32, u32), u64), OwnedFd>);
-
-impl CommonMemory {
-    /// A copy of what is in its place at home.
-    fn get(&mut self, file: &MappedFile) -> std::io::Result<OwnedFd> {
-        let known = match self.0.entry((file.device, file.inode)) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(memfd_create("shared", MemfdFlags::CLOEXEC)?),
-        };
-        Ok(rustix::io::fcntl_dupfd_cloexec(known, 0)?)
     }
 }
 
@@ -428,43 +409,30 @@ impl<'a> Homecoming<'a> {
         }
     }
 
-    /// Has the guest stop, and takes all of it home that is not there yet. Gives the bytes of its memory as well. `party` are those that come with it.
+    /// Takes all of a stopped guest home that is not there yet. Gives the bytes of its memory as well.
     fn fetch(
         &self,
-        passage: &Passage,
-        precopy: &mut Option<Precopy>,
-        (party, memory, is_unasked): (&[u32], &mut CommonMemory, bool),
+        (passage, guest): (&Passage, MovedGuest),
+        precopy: Option<Precopy>,
+        (shared, is_unasked): (&mut SharedFiles, bool),
         watcher: &mut Watcher<'_>,
     ) -> Result<(Guest, u64), Failure> {
-        let (pid, source) = (self.deputy.pid, self.source);
+        let pid = self.deputy.pid;
         let root = std::fs::read_link(format!("/proc/{pid}/root"));
         if root.map_err(|error| format!("its root directory: {error}"))? != Path::new("/") {
             return Err("it has another root directory (chroot)".into());
         }
-        let guest = passage.depart(precopy.is_some())?;
-        let precopy = precopy.take();
         if is_unasked && guest.spawn.descriptors.iter().any(is_directory) {
             return Err("it walks through directories, and might not know them again".into());
         }
-        if let Some(other) = guest.sharers.iter().find(|other| !party.contains(other)) {
-            let why = format!("it has just begun to share memory with process {other}");
-            return Err(Refusal::temporary(why).into());
-        }
-        for descriptor in &guest.spawn.descriptors {
-            if let Inherited::Handle { handle, .. } = descriptor.object {
-                // Its deputy may not have yet what it has in common with other guests.
-                source
-                    .lend(self.deputy, handle)
-                    .map_err(|error| error.to_string())?;
-            }
-        }
+        passage.lend_handles(&guest)?;
         passage.await_clear_streams()?;
         passage.refuse_locks(&guest)?;
         let (precopy, before) =
             precopy.map_or_else(Default::default, |precopy| (precopy.pieces, precopy.bytes));
         let (pieces, bytes) = self.take_pages(before, watcher)?;
         self.listen_alone();
-        let guest = self.unpack(guest, (precopy, pieces), memory)?;
+        let guest = self.unpack(guest, (precopy, pieces), shared)?;
         self.refuse_ids(&guest)?;
         Ok((guest, bytes))
     }
@@ -493,7 +461,7 @@ impl<'a> Homecoming<'a> {
         &self,
         guest: MovedGuest,
         (precopy, pieces): (VecDeque<Vec<u8>>, VecDeque<Vec<u8>>),
-        memory: &mut CommonMemory,
+        shared: &mut SharedFiles,
     ) -> Result<Guest, String> {
         let image = Image::decode(&guest.image).map_err(|error| format!("its image: {error}"))?;
         image
@@ -515,8 +483,7 @@ impl<'a> Homecoming<'a> {
         if image.files.iter().filter(|file| !file.memory).count() != luggage.mapped.len() {
             return Err("its image does not fit".to_owned());
         }
-        let is_common = !guest.sharers.is_empty();
-        let (mut files, mut common) = (Vec::with_capacity(image.files.len()), Vec::new());
+        let mut files = Vec::with_capacity(image.files.len());
         let mut numbers = first_mapped(&luggage.descriptors) as i32..;
         let mut mapped = std::mem::take(&mut luggage.mapped).into_iter();
         for (index, file) in image.files.iter().enumerate() {
@@ -525,18 +492,7 @@ impl<'a> Homecoming<'a> {
             }
             let object = match file.memory {
                 false => mapped.next(),
-                true if is_common => {
-                    let memory = memory.get(file);
-                    common.push(memory.map_err(|error| format!("memory in common: {error}"))?);
-                    Some(Inherited::File {
-                        node: u64::MAX,
-                        path: Vec::new(),
-                        inode: 0,
-                        flags: libc::O_RDWR as u32,
-                        offset: 0,
-                    })
-                }
-                true => None,
+                true => afield_sharing::mapped_memory(&image, index),
             };
             let opened = object.map(|object| luggage.mapped.push(object));
             files.push(opened.and_then(|()| numbers.next()).unwrap_or(-1));
@@ -545,35 +501,44 @@ impl<'a> Homecoming<'a> {
             (!file.memory && luggage.locked.contains(&file.inode)).then_some(*number)
         };
         let kept = image.files.iter().zip(&files).filter_map(is_kept).collect();
-        let mut common = common.into_iter();
         let mut count = 0;
+        let mapped = (first_mapped(&luggage.descriptors)..=u32::MAX).zip(&mut luggage.mapped);
         let open = luggage
             .descriptors
             .iter_mut()
-            .map(|descriptor| &mut descriptor.object);
-        for object in open.chain(&mut luggage.mapped) {
-            let Inherited::File {
-                node, path, inode, ..
-            } = object
-            else {
-                continue;
-            };
-            let way = match *node {
-                0 => {
-                    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                    let found = rustix::fs::openat(CWD, path.as_slice(), flags, Mode::empty()).ok();
-                    found.filter(|file| rustix::fs::fstat(file).is_ok_and(|file| file.st_ino == *inode))
+            .map(|open| (open.number, &mut open.object));
+        for (number, object) in open.chain(mapped) {
+            let opened = shared.open(self.source, (self.deputy.pid, number), object);
+            let file = match (
+                opened.map_err(|error| format!("its shared memory: {error}"))?,
+                object,
+            ) {
+                (Some(file), object) => {
+                    *object = Inherited::Borrowed {
+                        pid: 0,
+                        number: count,
+                    };
+                    file
                 }
-                u64::MAX => common.next(),
-                node => self.source.files.path_descriptor(node).ok(),
+                (
+                    None,
+                    Inherited::File {
+                        node, path, inode, ..
+                    },
+                ) => {
+                    let file = match std::mem::replace(node, count.into()) {
+                        0 => self.source.mapped_file(path, *inode),
+                        node => self.source.files.path_descriptor(node).ok(),
+                    };
+                    let path = String::from_utf8_lossy(path);
+                    file.ok_or_else(|| format!("it has a file that is not there any more: {path}"))?
+                }
+                _ => continue,
             };
-            let way = way.ok_or_else(|| {
-                let path = String::from_utf8_lossy(path);
-                format!("it has a file that is not there any more: {path}")
-            })?;
-            let told = self.source.tell(self.deputy, 0, &ToDeputy::ReturnFile, Some(way));
+            let told = self
+                .source
+                .tell(self.deputy, 0, &ToDeputy::ReturnFile, Some(file));
             told.map_err(|error| error.to_string())?;
-            *node = count;
             count += 1;
         }
         Ok(Guest {

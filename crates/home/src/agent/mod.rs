@@ -15,6 +15,7 @@ mod executed;
 mod exiting;
 pub mod explain;
 mod facts;
+mod group;
 mod group_signals;
 mod guardian;
 mod homeward;
@@ -30,9 +31,9 @@ mod memory;
 mod movers;
 pub mod moving;
 mod moving_locks;
-mod moving_together;
 pub mod nodes;
 mod outbound;
+mod party;
 mod patience;
 mod pending_sessions;
 mod precopy;
@@ -40,6 +41,7 @@ mod prefetch;
 mod presence;
 pub mod queue;
 mod record_locks;
+mod removed;
 mod requests;
 mod returned;
 mod returning;
@@ -285,7 +287,9 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         movers: movers::Movers::default(),
         faults: cpu::Faults::default(),
     });
-    agent.start_monitor().map_err(failed("the socket for locks, mail and names"))?;
+    agent
+        .start_monitor()
+        .map_err(failed("the socket for locks, mail and names"))?;
     let asked = agent.options.asked.clone();
     if agent.options.generosity != Generosity::NONE
         && let Err(error) = files::prefetch::recall(&asked)

@@ -2,10 +2,14 @@
 
 use std::collections::HashSet;
 use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 use afield_link::moving::Refusal;
 
 use super::lock;
+
+/// Longest wait for another move to give up a member of a group.
+const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -28,16 +32,17 @@ impl Movers {
         Ok(Moving { movers: self, pid })
     }
 
-    /// The same for others that go with a process, because they share memory with it.
-    pub(super) fn begin_with(&self, others: &[u32]) -> Result<Vec<Moving<'_>>, Refusal> {
-        let begin = |&pid: &u32| {
-            let begun = self.begin(pid, false);
-            begun.map_err(|_| {
-                let why = format!("process {pid}, with which it shares memory, is being moved already");
-                Refusal::temporary(why)
-            })
-        };
-        others.iter().map(begin).collect()
+    /// The same for a further member of a group. The wait is bounded, because the other move may need a member that the caller has.
+    pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<Moving<'_>, Refusal> {
+        let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
+        let waited = self
+            .changed
+            .wait_timeout_while(lock(&self.pids), time, |pids| pids.contains(&pid));
+        let (mut pids, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        match pids.insert(pid) {
+            true => Ok(Moving { movers: self, pid }),
+            false => Err(Refusal::temporary("it is being moved already")),
+        }
     }
 }
 

@@ -3,10 +3,8 @@
 //! The source stops it and says what it is; the target makes a process that is the same, and is given what is in its memory. Until that is complete everybody may
 //! give up, and the guest goes on where it was. What its deputy says to it meanwhile is kept, and goes to whoever has it in the end.
 
-use std::fs::Metadata;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,9 +19,11 @@ use tracing::debug;
 
 use super::deputies::DeputyEntry;
 use super::memory::{Pieces, Places};
-use super::moving_together::Party;
+use super::movers::Movers;
+use super::party::Party;
 use super::patience::Patience;
 use super::precopy::Precopy;
+use super::removed::{Aliases, as_path};
 use super::session::Session;
 use super::{Agent, lock};
 use crate::messages::FromDeputy;
@@ -61,6 +61,8 @@ pub struct Moved {
     pub pause: Duration,
     /// Bytes of its memory that were copied.
     pub bytes: u64,
+    /// The size of the group in which it moved; 1 if it shares no memory.
+    pub processes: usize,
     /// The system call for which it had to come home.
     pub for_call: Option<String>,
     /// What its job had lost by waiting, if it came home because of that.
@@ -106,18 +108,7 @@ impl Agent {
         if Arc::ptr_eq(&source, &target) {
             return Err(format!("process {pid} is on {name} already").into());
         }
-        let passage = Passage {
-            source,
-            target,
-            deputy,
-        };
-        match passage.sharers()?.as_slice() {
-            [] => passage.go(patience, watcher),
-            others => {
-                let _moving_too = self.movers.begin_with(others)?;
-                Party::new(passage, others)?.go(watcher)
-            }
-        }
+        Passage::new(&source, &target, deputy).go(&self.movers, patience, watcher)
     }
 }
 
@@ -188,9 +179,19 @@ pub(super) struct Passage {
     pub(super) source: Arc<Session>,
     pub(super) target: Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
+    aliases: Aliases,
 }
 
 impl Passage {
+    pub(super) fn new(source: &Arc<Session>, target: &Arc<Session>, deputy: Arc<DeputyEntry>) -> Self {
+        Self {
+            source: Arc::clone(source),
+            target: Arc::clone(target),
+            deputy,
+            aliases: Aliases::new(target),
+        }
+    }
+
     /// What the deputy says to its guest is kept from now on.
     pub(super) fn keep_news(&self) -> Result<(), Refusal> {
         // Whoever listens to the deputy holds this, so that what it has said before has gone to the source.
@@ -209,16 +210,36 @@ impl Passage {
         Ok(())
     }
 
-    fn go(&self, patience: &mut Patience, watcher: &mut Watcher<'_>) -> Result<Moved, Refusal> {
-        let mut precopy = self.send_precopy(watcher)?;
+    /// Moves the guest with its group.
+    fn go(
+        &self,
+        movers: &Movers,
+        patience: &mut Patience,
+        watcher: &mut Watcher<'_>,
+    ) -> Result<Moved, Refusal> {
+        let group = self.group()?;
+        let mut precopy = match group.len() {
+            1 => self.send_precopy(watcher)?,
+            _ => None,
+        };
         let mut pause = precopy.map_or(Duration::ZERO, |precopy| precopy.still);
         loop {
-            self.keep_news().inspect_err(|_| self.forget_precopy())?;
+            let mut party = Party::new(self, precopy.is_some());
             let begun = Instant::now();
-            let result = self.attempt(precopy, watcher);
+            let result = watcher(Progress::Stopping)
+                .map_err(Failure::from)
+                .and_then(|()| party.depart(group.clone(), movers))
+                .and_then(|guests| transfer(&party, guests, precopy, watcher));
             pause += begun.elapsed();
             match result {
-                Ok(bytes) => return Ok(self.note_move(pause, bytes)),
+                Ok(bytes) => {
+                    let mut named = None;
+                    for (member, bytes) in party.members.iter().zip(bytes) {
+                        let moved = member.note_move(pause, bytes, party.members.len());
+                        named = named.or(party.is_named(member).then_some(moved));
+                    }
+                    return named.ok_or_else(|| "it has ended".into());
+                }
                 Err(Failure::Busy(refusal)) if precopy.is_some() => {
                     self.give_news_back();
                     patience
@@ -226,12 +247,14 @@ impl Passage {
                         .inspect_err(|_| self.forget_precopy())?;
                 }
                 Err(failure) => {
-                    self.go_back(precopy.is_some());
+                    party.members.iter().for_each(Passage::go_back);
+                    if precopy.take().is_some() {
+                        self.forget_precopy();
+                    }
                     let Failure::Changed(why) = failure else {
                         return Err(failure.into());
                     };
                     debug!("process {} goes as a whole: {why}", self.deputy.pid);
-                    precopy = None;
                 }
             }
         }
@@ -244,12 +267,13 @@ impl Passage {
         self.deliver(&self.source, news);
     }
 
-    pub(super) fn note_move(&self, pause: Duration, bytes: u64) -> Moved {
+    fn note_move(&self, pause: Duration, bytes: u64, processes: usize) -> Moved {
         let moved = Moved {
             from: self.source.name.clone(),
             to: self.target.name.clone(),
             pause,
             bytes,
+            processes,
             for_call: None,
             loss: None,
         };
@@ -266,51 +290,23 @@ impl Passage {
         *count += 1;
     }
 
-    /// Moves the guest, which follows its `precopy`.
-    fn attempt(&self, precopy: Option<Precopy>, watcher: &mut Watcher<'_>) -> Result<u64, Failure> {
-        let (pid, from, to) = (self.deputy.pid, &self.source, &self.target);
-        watcher(Progress::Stopping)?;
-        let begun = Instant::now();
-        let log = |step: &str| debug!("process {pid} is {step} after {:?}", begun.elapsed());
-        let (guest, directory) = self.leave(precopy.is_some())?;
-        if let Some(other) = guest.sharers.first() {
-            let why = format!("it has just begun to share memory with process {other}");
-            return Err(Refusal::temporary(why).into());
-        }
-        watcher(Progress::Making)?;
-        log("ready to leave");
-        match (precopy, directory) {
-            (None, directory) => self.make(guest, directory)?,
-            (Some(_), None) => {
-                to.tell_of_mounts().map_err(|error| error.to_string())?;
-                self.hand_over().map_err(|error| error.to_string())?;
-                told(&to.name, to.node.renew(guest)).map_err(Failure::Changed)?;
-            }
-            (Some(_), Some(_)) => {
-                let why = "no path leads to its working directory";
-                return Err(Failure::Changed(why.to_owned()));
-            }
-        }
-        log("made");
-        let before = precopy.map_or(0, |precopy| precopy.bytes);
-        let rest = copy(pid, (from, to), &mut |count| {
-            watcher(Progress::Copying(before + count))
-        })?;
-        log("copied");
-        told(&to.name, to.node.complete(pid))?;
-        log("complete");
-        watcher(Progress::Copying(before + rest))?;
-        self.commit()?;
-        Ok(before + rest)
-    }
-
-    /// Has the source stop the guest and say what it is. Gives the working directory, too, if no path leads there. `follows`: its memory has gone ahead.
-    pub(super) fn leave(&self, follows: bool) -> Result<(MovedGuest, Option<OwnedFd>), Failure> {
-        let mut guest = self.depart(follows)?;
+    /// Has the target create the stopped guest's process, or complete the one that was prepared for a pre-copy.
+    fn arrive(&self, mut guest: MovedGuest, is_prepared: bool) -> Result<(), Failure> {
+        let to = &self.target;
         let directory = self.complete(&mut guest)?;
         self.await_clear_streams()?;
         self.refuse_locks(&guest)?;
-        Ok((guest, directory))
+        match (is_prepared, directory) {
+            (false, directory) => Ok(self.make(guest, directory)?),
+            (true, None) => {
+                to.tell_of_mounts().map_err(|error| error.to_string())?;
+                self.hand_over().map_err(|error| error.to_string())?;
+                told(&to.name, to.node.renew(guest)).map_err(Failure::Changed)
+            }
+            (true, Some(_)) => Err(Failure::Changed(
+                "no path leads to its working directory".to_owned(),
+            )),
+        }
     }
 
     /// Has the source stop the guest and say what it is.
@@ -357,6 +353,7 @@ impl Passage {
                 *id = word.parse().map_err(|_| "its deputy's ids cannot be read")?;
             }
         }
+        self.lend_handles(guest)?;
         let locked = lock(&self.deputy.status).lock_files.clone();
         for descriptor in &mut guest.spawn.descriptors {
             let number = descriptor.number;
@@ -364,11 +361,6 @@ impl Passage {
                 && locked.iter().any(|(other, _)| *other == node)
             {
                 guest.locked.push(number);
-            }
-            if let Inherited::Handle { handle, .. } = descriptor.object {
-                // What it has got from another guest, and not used yet, only the source's session could give it.
-                let lent = self.source.lend(&self.deputy, handle);
-                lent.map_err(|error| error.to_string())?;
             }
             self.find(&mut descriptor.object)
                 .map_err(|why| format!("its descriptor {number} is of {why}"))?;
@@ -386,6 +378,23 @@ impl Passage {
         Ok((!there).then_some(directory))
     }
 
+    /// Gives the deputy the objects that the guest has received from other guests and not used yet. Only the source's session has them.
+    pub(super) fn lend_handles(&self, guest: &MovedGuest) -> Result<(), String> {
+        let open = guest
+            .spawn
+            .descriptors
+            .iter()
+            .map(|descriptor| &descriptor.object);
+        for object in open.chain(&guest.mapped) {
+            if let Inherited::Handle { handle, .. } = object {
+                self.source
+                    .lend(&self.deputy, *handle)
+                    .map_err(|error| error.to_string())?;
+            }
+        }
+        Ok(())
+    }
+
     /// Says where the target finds a file of home's tree.
     fn find(&self, object: &mut Inherited) -> Result<(), String> {
         let Inherited::File {
@@ -394,30 +403,22 @@ impl Passage {
         else {
             return Ok(());
         };
-        if *node == 0 {
-            // The kernel has said its path.
-            let known = Path::new(std::ffi::OsStr::new(
-                std::str::from_utf8(path).unwrap_or_default(),
-            ));
-            let file = std::fs::symlink_metadata(known).ok();
-            // On the node files of some file systems have other numbers.
-            let shown = |file: &Metadata| self.source.files.inode_shown(file.dev(), file.ino());
-            let Some(file) = file.filter(|file| shown(file) == *inode) else {
-                return Err(format!("{}, which has been removed or replaced", known.display()));
-            };
-            *inode = file.ino();
-            return Ok(());
-        }
-        let way = self.source.files.path_descriptor(*node);
-        let way = way.map_err(|errno| format!("a file: {}", afield_link::wire::plain_error(errno)))?;
-        let name =
-            std::fs::read_link(format!("/proc/thread-self/fd/{}", way.as_raw_fd())).unwrap_or_default();
-        if !leads_to(&name, &way) {
-            return Err(format!("{}, which has no name any more", name.display()));
-        }
-        let status = rustix::fs::fstat(&way).map_err(|errno| errno.to_string())?;
-        *path = name.into_os_string().into_vec();
-        *inode = status.st_ino;
+        let file = match *node {
+            0 => {
+                let file = self.source.mapped_file(path, *inode);
+                file.ok_or_else(|| {
+                    format!("{}, which has been removed or replaced", as_path(path).display())
+                })?
+            }
+            node => {
+                let file = self.source.files.path_descriptor(node);
+                file.map_err(|errno| format!("a file: {}", afield_link::wire::plain_error(errno)))?
+            }
+        };
+        *inode = rustix::fs::fstat(&file)
+            .map_err(|errno| errno.to_string())?
+            .st_ino;
+        *path = self.aliases.path_to(file)?;
         *node = 0;
         Ok(())
     }
@@ -474,15 +475,12 @@ impl Passage {
             status.has_area = false;
             status.news.take().unwrap_or_default()
         };
-        // If one of the links is gone, its session ends, and says so.
         self.deliver(&self.target, news);
-        let _ = self.target.node.run(pid);
-        let _ = self.source.node.departed(pid);
         Ok(())
     }
 
-    /// The guest goes on where it was. `is_precopy`: there is something of it at the target in any case.
-    pub(super) fn go_back(&self, is_precopy: bool) {
+    /// The guest goes on where it was.
+    fn go_back(&self) {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
         let _heard = lock(&deputy.incoming);
         if deputy.listener() == self.target.number {
@@ -497,8 +495,6 @@ impl Passage {
             deputy.set_listener(self.source.number);
             // If it has ended meanwhile, that is heard at once.
             let _ = self.source.listen_to(deputy);
-        } else if is_precopy {
-            let _ = self.target.node.kill(pid);
         }
         self.target.files.end_start(pid);
         let news = lock(&deputy.status).news.take().unwrap_or_default();
@@ -514,6 +510,64 @@ impl Passage {
             }
         }
     }
+}
+
+/// Moves stopped guests to the target and returns the bytes that were copied for each. Every step is done for all of them
+/// before the next, since each may bring memory that the others use.
+fn transfer(
+    party: &Party<'_>,
+    guests: Vec<MovedGuest>,
+    precopy: Option<Precopy>,
+    watcher: &mut Watcher<'_>,
+) -> Result<Vec<u64>, Failure> {
+    let members = &party.members;
+    if precopy.is_some() && members.len() > 1 {
+        return Err(Failure::Changed("it has begun to share memory".to_owned()));
+    }
+    watcher(Progress::Making)?;
+    for (member, guest) in members.iter().zip(guests) {
+        member
+            .arrive(guest, precopy.is_some())
+            .map_err(|failure| party.blame(member, failure))?;
+    }
+    let precopied = precopy.map_or(0, |precopy| precopy.bytes);
+    let mut bytes = Vec::with_capacity(members.len());
+    for member in members {
+        let before = precopied + bytes.iter().sum::<u64>();
+        let mut progress = |count| watcher(Progress::Copying(before + count));
+        bytes.push(precopied + copy(member.deputy.pid, (&member.source, &member.target), &mut progress)?);
+    }
+    for member @ Passage { target, deputy, .. } in members {
+        told(&target.name, target.node.complete(deputy.pid)).map_err(|why| party.blame(member, why))?;
+    }
+    watcher(Progress::Copying(bytes.iter().sum()))?;
+    let mut committed = Vec::with_capacity(members.len());
+    for member in members {
+        match member.commit() {
+            Ok(()) => committed.push(member),
+            Err(why) if committed.is_empty() => return Err(party.blame(member, why)),
+            // It or one of the nodes has ended. It must not continue without the others.
+            Err(_) => {
+                if member.source.has(&member.deputy) {
+                    let _ = crate::sys::process::kill(member.deputy.pid, libc::SIGKILL);
+                }
+                let _ = member.source.node.kill(member.deputy.pid);
+                member.go_back();
+            }
+        }
+    }
+    // If one of the links is gone, its session ends, and says so.
+    for Passage {
+        source,
+        target,
+        deputy,
+        ..
+    } in committed
+    {
+        let _ = target.node.run(deputy.pid);
+        let _ = source.node.departed(deputy.pid);
+    }
+    Ok(bytes)
 }
 
 /// What a node says, or why it does not.

@@ -4,6 +4,7 @@
 //! own, by which it becomes its deputy ([`stand_in`]): same pid, parent, terminal, descriptors and children. Until then it is as it was, and is simply let go on if anything fails.
 
 mod precopy;
+mod sharing;
 
 use std::fs;
 use std::io;
@@ -29,7 +30,9 @@ use tracing::debug;
 
 use super::deputies::DeputyEntry;
 use super::explain::Job;
+use super::group::{self, blame};
 use super::moving::{Failure, Moved, Progress, Watcher, leads_to, told, without_mark};
+use super::removed::is_alias;
 use super::requests::words_of;
 use super::returning::Sent;
 use super::session::{Session, SessionError};
@@ -44,6 +47,7 @@ use crate::run::stand_in::{self, Order};
 use crate::spread::parent;
 use crate::sys::process::{limit_of, same_open_file};
 use precopy::Precopy;
+use sharing::{Natives, SharedObjects};
 
 /// What a process at home is called in a [`Moved`].
 pub(super) const HOME: &str = "home";
@@ -62,7 +66,7 @@ impl Agent {
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
     }
 
-    /// Moves a process that is not afield to a node. The error says, for its user, why it is where it was.
+    /// Moves a process that is not afield to a node, with its group. The error says, for its user, why it is where it was.
     pub(super) fn take_from_home(
         self: &Arc<Self>,
         pid: u32,
@@ -70,25 +74,27 @@ impl Agent {
         environment: &[Vec<u8>],
         watcher: &mut Watcher<'_>,
     ) -> Result<Moved, Refusal> {
-        let supervisor = self.supervisor_above(pid);
-        refuse_foreign(pid, supervisor.is_some())?;
+        refuse_foreign(pid, self.supervisor_above(pid).is_some())?;
         let target = self
             .session(place, 0, name, environment, None)
             .map_err(|error| error.to_string())?;
-        let job = self.job_of(pid, supervisor);
-        let mut precopy = precopy::send(pid, &target, watcher)?;
+        let found = group::members(&mut Natives::new(self), &[pid])?;
+        let mut precopy = match found.len() {
+            1 => precopy::send(pid, &target, watcher)?,
+            _ => None,
+        };
         let mut pause = precopy.as_ref().map_or(Duration::ZERO, |precopy| precopy.still);
-        let (deputy, bytes) = loop {
+        let (gone, _reserved) = loop {
             let has_precopy = precopy.is_some();
             let begun = Instant::now();
-            let process = watcher(Progress::Stopping).and_then(|()| Process::stop(pid));
-            let gone = match process {
-                Ok(process) => process.go(&target, Arc::clone(&job), precopy.take(), watcher),
-                Err(why) => Err(why.into()),
-            };
+            let (mut reserved, mut natives) = (Vec::new(), Natives::new(self));
+            let gone = watcher(Progress::Stopping)
+                .map_err(Failure::from)
+                .and_then(|()| group::stop(&mut natives, (pid, found.clone()), (&self.movers, &mut reserved)))
+                .and_then(|()| self.send_group((pid, natives), &target, precopy.take(), watcher));
             pause += begun.elapsed();
             let failure = match gone {
-                Ok(gone) => break gone,
+                Ok(gone) => break (gone, reserved),
                 Err(failure) => failure,
             };
             if has_precopy {
@@ -100,31 +106,117 @@ impl Agent {
                 failure => return Err(failure.into()),
             }
         };
-        let moved = Moved {
-            from: HOME.to_owned(),
-            to: target.name.clone(),
-            pause,
-            bytes,
-            for_call: None,
-            loss: None,
-        };
-        let (mut last, count) = self.returned.take(pid);
-        last.push_back(moved.clone());
-        lock(&deputy.status).moves = (last, count + 1);
-        // Who moves it himself wants it there.
-        if deputy.job_record.supervisor.is_some() {
-            let sent = Sent {
-                job: Arc::clone(&deputy.job_record),
-                place: place.clone(),
-                name: name.to_owned(),
-                program: None,
-                environment: environment.to_vec(),
-                returns: count / 2,
-                guardian: None,
+        let (processes, mut named) = (gone.len(), None);
+        for (deputy, bytes) in gone {
+            let moved = Moved {
+                from: HOME.to_owned(),
+                to: target.name.clone(),
+                pause,
+                bytes,
+                processes,
+                for_call: None,
+                loss: None,
             };
-            self.follow(&target, sent);
+            let (mut last, count) = self.returned.take(deputy.pid);
+            last.push_back(moved.clone());
+            lock(&deputy.status).moves = (last, count + 1);
+            // Who moves it himself wants it there.
+            if deputy.job_record.supervisor.is_some() {
+                let sent = Sent {
+                    job: Arc::clone(&deputy.job_record),
+                    place: place.clone(),
+                    name: name.to_owned(),
+                    program: None,
+                    environment: environment.to_vec(),
+                    returns: count / 2,
+                    guardian: None,
+                };
+                self.follow(&target, sent);
+            }
+            named = named.or((deputy.pid == pid).then_some(moved));
         }
-        Ok(moved)
+        named.ok_or_else(|| "it has ended".into())
+    }
+
+    /// Moves the stopped group of `pid`. Returns each member's deputy and the bytes that were copied for it. Every step is done for all
+    /// members before the next, since each may bring memory that the others use.
+    fn send_group(
+        &self,
+        (pid, natives): (u32, Natives<'_>),
+        target: &Arc<Session>,
+        mut precopy: Option<Precopy>,
+        watcher: &mut Watcher<'_>,
+    ) -> Result<Vec<(Arc<DeputyEntry>, u64)>, Failure> {
+        let Natives { stopped, survey, .. } = natives;
+        if precopy.is_some() && stopped.len() > 1 {
+            return Err(Failure::Changed("it has begun to share memory".to_owned()));
+        }
+        let shared = SharedObjects::new(
+            self,
+            survey,
+            stopped.iter().map(|process| process.pid).collect(),
+            target,
+        )?;
+        watcher(Progress::Making)?;
+        let mut members: Vec<Member<'_>> = Vec::with_capacity(stopped.len());
+        for process in stopped {
+            let (own, supervisor) = (process.pid, self.supervisor_above(process.pid));
+            if !members.is_empty() {
+                process.check_deputy().map_err(|why| blame(pid, own, why))?;
+            }
+            let parent = parent(own).filter(|_| supervisor.is_none());
+            let job = match members.iter().find(|member| Some(member.process.pid) == parent) {
+                Some(parent) => Arc::clone(&parent.arrival.deputy.job_record),
+                None => self.job_of(own, supervisor),
+            };
+            members.push(match process.arrive(target, job, precopy.take(), &shared) {
+                Err(failure) if own != pid => return Err(blame(pid, own, failure).into()),
+                arrived => arrived?,
+            });
+        }
+        let mut total = 0;
+        for member in &mut members {
+            let before = total + member.bytes;
+            let mut progress = |count| watcher(Progress::Copying(before + count));
+            member.bytes += precopy::copy(member.process.pid, &mut member.pages, target, &mut progress)?;
+            total += member.bytes;
+        }
+        for member in &members {
+            let own = member.process.pid;
+            lock(&member.arrival.deputy.status).threads_are_made = true;
+            told(&target.name, target.node.complete(own)).map_err(|why| blame(pid, own, why))?;
+        }
+        watcher(Progress::Copying(total))?;
+        let (mut gone, mut lost) = (Vec::new(), Vec::new());
+        for Member {
+            arrival,
+            mut process,
+            image,
+            closed_on_execve,
+            order,
+            bytes,
+            ..
+        } in members
+        {
+            match arrival.commit(|| process.execute_deputy(&image, &closed_on_execve, order, &arrival.deputy))
+            {
+                Ok(()) => gone.push((Arc::clone(&arrival.deputy), bytes)),
+                Err(why) if gone.is_empty() => return Err(blame(pid, process.pid, why).into()),
+                // The others cannot return, and it must not continue with a separate copy of their memory.
+                Err(why) => {
+                    let _ = crate::sys::process::kill(process.pid, libc::SIGKILL);
+                    lost.push(format!("process {} is lost: {why}", process.pid));
+                }
+            }
+        }
+        for (deputy, _) in &gone {
+            // If the link is gone, the session ends, and says so.
+            let _ = target.node.run(deputy.pid);
+        }
+        match lost.is_empty() {
+            true => Ok(gone),
+            false => Err(lost.join("; ").into()),
+        }
     }
 }
 
@@ -190,6 +282,28 @@ fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
     }
 }
 
+/// A stopped process whose copy on the node is waiting for its memory.
+struct Member<'a> {
+    arrival: Arrival<'a>,
+    pages: Pages,
+    process: Process,
+    image: Image,
+    closed_on_execve: Vec<u32>,
+    order: Order,
+    /// Bytes of memory copied so far.
+    bytes: u64,
+}
+
+/// The path by which a process executes afield.
+fn deputy_program() -> Result<Vec<u8>, String> {
+    let own = fs::read_link("/proc/self/exe").map_err(|error| error.to_string())?;
+    Ok(match own.exists() {
+        true => own.into_os_string().into_vec(),
+        // It has been replaced since the agent was started.
+        false => format!("/proc/{}/exe", std::process::id()).into_bytes(),
+    })
+}
+
 /// A process all of whose threads are stopped. It goes on when this is dropped.
 struct Process {
     pid: u32,
@@ -239,14 +353,45 @@ impl Process {
         injected.map_err(|error| error.to_string())
     }
 
-    /// Goes to a node, where most of its memory may be `precopy`.
-    fn go(
+    /// Checks that the process may execute afield. Once the first member of a group has done so, there is no way back for the others.
+    fn check_deputy(&self) -> Result<(), String> {
+        let path = std::ffi::CString::new(deputy_program()?).map_err(|error| error.to_string())?;
+        let length = path.as_bytes_with_nul().len() as u64;
+        let result = self.inject(|caller, injector| {
+            let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+            let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
+            let map = Call::new(libc::SYS_mmap, [0, length, access, kind, u64::MAX, 0]);
+            let place = injector.must(caller, "memory for a path", map)?;
+            // If this fails, so does the check.
+            let _ = memory::write(caller.tid, place, path.as_bytes());
+            let arguments = [
+                libc::AT_FDCWD as u64,
+                place,
+                libc::X_OK as u64,
+                libc::AT_EACCESS as u64,
+            ];
+            let result = injector.call(caller, Call::new(libc::SYS_faccessat2, arguments));
+            injector.call(caller, Call::new(libc::SYS_munmap, [place, length]))?;
+            result
+        })?;
+        match result {
+            0 => Ok(()),
+            errno => Err(format!(
+                "it cannot execute {}: {}",
+                path.to_string_lossy(),
+                plain_error(-errno as i32)
+            )),
+        }
+    }
+
+    /// Has the node create a copy of the process, or complete the one that was prepared for a `precopy`.
+    fn arrive<'a>(
         mut self,
-        target: &Arc<Session>,
+        target: &'a Arc<Session>,
         job: Arc<Job>,
         precopy: Option<Precopy>,
-        watcher: &mut Watcher<'_>,
-    ) -> Result<(Arc<DeputyEntry>, u64), Failure> {
+        shared: &SharedObjects,
+    ) -> Result<Member<'a>, Failure> {
         let pid = self.pid;
         let mut image =
             capture(&self.held.threads, &self.held.sleepers).map_err(|refusal| refusal.to_string())?;
@@ -254,14 +399,16 @@ impl Process {
         if rights.after_exec(false).sets()[1] != rights.sets()[1] {
             return Err("it has capabilities that it would lose".into());
         }
-        let open = Open::of(pid)?;
-        refuse_shared_memory(pid, &image, &open)?;
+        shared.locate(&mut image);
+        let carried = shared.descriptors(pid)?;
+        let open = Open::of(pid, &carried.descriptors)?;
         let bytes_precopy = precopy.as_ref().map(|precopy| precopy.bytes);
         let pages = match precopy {
             Some(precopy) => precopy.tracking.finish(&mut image),
             None => Pages::new(pid as i32, &image),
         };
-        let pages = pages.map_err(|error| format!("reading its memory: {error}"))?;
+        let mut pages = pages.map_err(|error| format!("reading its memory: {error}"))?;
+        shared.assign_pages(pid, &image, &mut pages);
         let inventory = Inventory::of_copies(&open.copies);
         let inventory = inventory.map_err(|error| format!("its descriptors: {error}"))?;
         let channel = self.make_channel(&open.process)?;
@@ -271,14 +418,12 @@ impl Process {
         lock(&entry.status).command = words_of(&arguments);
         let deputy = Arc::new(entry);
         let handle_first = target.new_handles(DESCRIPTORS_MAX as u64);
-        let (guest, directory) = describe(pid, &image, (&inventory, handle_first), &open)?;
+        let (mut guest, directory) = describe(pid, &image, (&inventory, handle_first), &open)?;
+        carried.add_to(&mut guest);
+        guest.sharers = shared.before(pid);
 
-        let arrival = Arrival {
-            target,
-            deputy: &deputy,
-        };
-        watcher(Progress::Making)?;
-        let bytes = arrival.make((guest, directory), bytes_precopy, pages, watcher)?;
+        let arrival = Arrival { target, deputy };
+        arrival.make((guest, directory), bytes_precopy)?;
         let order = Order {
             inventory,
             handle_first,
@@ -291,9 +436,15 @@ impl Process {
             holder: 0,
             runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
         };
-        arrival.commit(|| self.execute_deputy(&image, &open.closed_on_execve, order, &deputy))?;
-        drop(arrival);
-        Ok((deputy, bytes))
+        Ok(Member {
+            arrival,
+            pages,
+            process: self,
+            image,
+            closed_on_execve: open.closed_on_execve,
+            order,
+            bytes: bytes_precopy.unwrap_or_default(),
+        })
     }
 
     /// Gives the process an end of a channel; returns the other one.
@@ -334,12 +485,7 @@ impl Process {
         let channel = self.channel.ok_or("it has no channel")?;
         let mut kept: Vec<RawFd> = closed_on_execve.iter().map(|&number| number as RawFd).collect();
         kept.push(channel);
-        let own = fs::read_link("/proc/self/exe").map_err(|error| error.to_string())?;
-        let path = match own.exists() {
-            true => own.into_os_string().into_vec(),
-            // It has been replaced since the agent was started.
-            false => format!("/proc/{}/exe", std::process::id()).into_bytes(),
-        };
+        let path = deputy_program()?;
         let environment = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
         let environment = environment
             .split(|&byte| byte == 0)
@@ -381,7 +527,8 @@ struct Open {
 }
 
 impl Open {
-    fn of(pid: u32) -> Result<Self, String> {
+    /// Leaves out the descriptors of `shared` memory.
+    fn of(pid: u32, shared: &[Descriptor]) -> Result<Self, String> {
         let failed = |error: io::Error| format!("its descriptors: {error}");
         let process = Pid::from_raw(pid as i32).ok_or("it has ended")?;
         let process = pidfd_open(process, PidfdFlags::empty()).map_err(|errno| failed(errno.into()))?;
@@ -389,6 +536,7 @@ impl Open {
             .map_err(failed)?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
             .collect();
+        numbers.retain(|&number| !shared.iter().any(|open| open.number == number as u32));
         numbers.sort_unstable();
         let mut open = Self {
             process,
@@ -444,39 +592,6 @@ fn watched(line: &str) -> Option<(u32, u32, u64)> {
     Some((number, events, data))
 }
 
-/// Memory that others have, too, would be two from then on.
-fn refuse_shared_memory(pid: u32, image: &Image, open: &Open) -> Result<(), String> {
-    let shared = image.files.iter().filter(|file| file.memory);
-    let inodes: Vec<u64> = shared.map(|file| file.inode).collect();
-    if inodes.is_empty() {
-        return Ok(());
-    }
-    for (number, copy) in &open.copies {
-        if rustix::fs::fstat(copy).is_ok_and(|file| inodes.contains(&file.st_ino)) {
-            return Err(format!(
-                "it has mapped memory that its descriptor {number} is of (memfd)"
-            ));
-        }
-    }
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let other: Option<u32> = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        let Some(other) = other.filter(|&other| other != pid) else {
-            continue;
-        };
-        let maps = fs::read_to_string(format!("/proc/{other}/maps")).unwrap_or_default();
-        // Addresses, access, offset, device, inode.
-        let inode = |line: &str| line.split_ascii_whitespace().nth(4)?.parse().ok();
-        let is_common = |line: &str| {
-            (line.contains("/memfd:") || line.contains("/dev/zero"))
-                && inode(line).is_some_and(|inode: u64| inodes.contains(&inode))
-        };
-        if maps.lines().any(is_common) {
-            return Err(format!("it shares memory with process {other}"));
-        }
-    }
-    Ok(())
-}
-
 /// What the node has to know; and the working directory, if no path leads there.
 fn describe(
     pid: u32,
@@ -510,7 +625,7 @@ fn describe(
     let mut mapped = Vec::new();
     for file in image.files.iter().filter(|file| !file.memory) {
         let path = Path::new(std::ffi::OsStr::from_bytes(&file.path));
-        if !fs::symlink_metadata(path).is_ok_and(|found| found.ino() == file.inode) {
+        if !is_alias(path) && !fs::symlink_metadata(path).is_ok_and(|found| found.ino() == file.inode) {
             return Err(format!(
                 "it has mapped {}, which has been removed or replaced",
                 path.display()
@@ -575,7 +690,7 @@ fn describe(
 /// The node's part of it. What has been made there ends when this is dropped, unless it runs.
 struct Arrival<'a> {
     target: &'a Arc<Session>,
-    deputy: &'a Arc<DeputyEntry>,
+    deputy: Arc<DeputyEntry>,
 }
 
 impl Drop for Arrival<'_> {
@@ -589,17 +704,15 @@ impl Drop for Arrival<'_> {
 }
 
 impl Arrival<'_> {
-    /// Has the node make a process that is the same, of the one that is there if so many bytes were sent before (`precopy`). Gives the bytes of its memory.
+    /// Has the node make a process that is the same, of the one that is there if so many bytes were sent before (`precopy`).
     fn make(
         &self,
         (guest, directory): (MovedGuest, Option<OwnedFd>),
         precopy: Option<u64>,
-        pages: Pages,
-        watcher: &mut Watcher<'_>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<(), Failure> {
         let (target, pid) = (self.target, self.deputy.pid);
         let failed = |error: SessionError| error.to_string();
-        lock(&target.arriving).insert(pid, Arc::clone(self.deputy));
+        lock(&target.arriving).insert(pid, Arc::clone(&self.deputy));
         if target.files.job_begins(pid) {
             target.node.rights_differ().map_err(|error| error.to_string())?;
         }
@@ -618,20 +731,12 @@ impl Arrival<'_> {
                 return Err(Failure::Changed(why.to_owned()));
             }
         }
-        let before = precopy.unwrap_or_default();
-        let rest = precopy::copy(pid, pages, target, &mut |count| {
-            watcher(Progress::Copying(before + count))
-        })?;
-        let bytes = before + rest;
-        lock(&self.deputy.status).threads_are_made = true;
-        told(&target.name, target.node.complete(pid))?;
-        watcher(Progress::Copying(bytes))?;
-        Ok(bytes)
+        Ok(())
     }
 
     /// From here on the process is on the node. `execute` makes the deputy, and says what has come for the guest; its error leaves the process at home.
     fn commit(&self, execute: impl FnOnce() -> Result<Vec<Vec<u8>>, String>) -> Result<(), String> {
-        let (target, deputy) = (self.target, self.deputy);
+        let (target, deputy) = (self.target, &self.deputy);
         {
             let mut status = lock(&deputy.status);
             status.started = true;
@@ -649,7 +754,6 @@ impl Arrival<'_> {
         for signal in news {
             let _ = target.hear_message(deputy, 0, FromDeputy::Signal(signal), None);
         }
-        let _ = target.node.run(deputy.pid);
         Ok(())
     }
 }

@@ -626,6 +626,14 @@ impl Session {
         self.notice_once(pid, format!("{text}: {}", wire::presentable(why)))
     }
 
+    /// With `-v`, says why a guest cannot come home for something that is possible only there.
+    pub(super) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
+        if self.verbose_root(pid).is_some() {
+            // If the deputy's channel has failed, its session hears of that.
+            let _ = self.notice_once(pid, format!("process {pid} cannot come home for {what}: {why}"));
+        }
+    }
+
     /// The first process of a guest's job, if its user wants to know of such things.
     fn verbose_root(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let deputy = self.deputy(pid)?;

@@ -339,6 +339,10 @@ fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
             }
             Ok(file)
         }
+        // The agent has opened it for the group, and `number` is its place among `files`.
+        Inherited::Borrowed { number, .. } => {
+            rustix::io::fcntl_dupfd_cloexec(files.get(*number as usize).ok_or(Errno::BADF)?, 0)
+        }
         Inherited::Device { name, flags } => {
             let flags = OFlags::from_bits_retain(flags & KEPT) | OFlags::CLOEXEC;
             rustix::fs::openat(CWD, format!("/dev/{name}"), flags, Mode::empty())

@@ -160,6 +160,9 @@ impl Filler {
     /// # Errors
     /// If it is damaged, or names memory that the image does not have.
     pub fn fill(&self, piece: &[u8]) -> io::Result<()> {
+        if let Some(written) = crate::memory_file::fill(self.tid, piece) {
+            return written;
+        }
         let (spans, mut bytes) = pages::parse(piece).ok_or(io::ErrorKind::InvalidData)?;
         for spans in spans.chunks(process_memory::PIECES_MAX) {
             let length = spans.iter().map(|span| span.length() as usize).sum();

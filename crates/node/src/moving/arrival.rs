@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_image::{Image, MappedFile};
 use afield_link::moving::MovedGuest;
@@ -10,10 +10,10 @@ use afield_link::wire::{Descriptor, Inherited};
 use afield_rpc::Answer;
 use tracing::debug;
 
-use super::{Moves, Refusal, Step, renewal, reply};
+use super::departure::{LOOK_FIRST, STILL_TIME_MAX};
+use super::{Moves, Refusal, Step, renewal, reply, sharing};
 use crate::admission::refuse_memory;
 use crate::door::{Doors, circuits};
-use crate::fs::mapped;
 use crate::guests::OfChildren;
 use crate::spawner::Task;
 use crate::sys::credentials;
@@ -33,6 +33,7 @@ pub(super) fn arrive(
     let (doors, pid) = (&moves.doors, guest.spawn.pid);
     // Its memory comes in large frames.
     afield_link::sys::keep_freed_memory();
+    let attributes = afield_sharing::pending_attributes(&guest.spawn.descriptors);
     let begun = match precopy {
         true => renewal::prepare(moves, guest).map(|(restore, precopy)| (restore, Some(precopy))),
         false => begin(moves, guest).map(|restore| (restore, None)),
@@ -70,7 +71,12 @@ pub(super) fn arrive(
                 let refusal = moves
                     .memory_bytes
                     .and_then(|most| refuse_memory(&doors.mount.guests, most));
-                if let Some(why) = refusal {
+                let seal = || {
+                    let sealed =
+                        afield_sharing::set_attributes(doors.mount.guests.leader_of(pid)?, &attributes);
+                    sealed.err().map(|error| format!("sealing its memfd: {error}"))
+                };
+                if let Some(why) = refusal.or_else(seal) {
                     reply(answer, &Err(why));
                     continue;
                 }
@@ -107,6 +113,14 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
 /// Waits for a process that the spawner makes, and has this thread write its memory.
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
     let doors = &moves.doors;
+    // The copy of an earlier move has been killed, but may still have the pid.
+    let until = Instant::now() + STILL_TIME_MAX;
+    while doors.mount.guests.process(pid).is_some() {
+        if Instant::now() >= until {
+            return Err(Refusal::new("another process on the node has its pid"));
+        }
+        std::thread::sleep(LOOK_FIRST);
+    }
     let (sender, started) = channel();
     doors.tracer.note_arrival(pid, sender);
     doors.tracer.give(Order::ExpectMoved { pid });
@@ -142,43 +156,32 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     // What it has mapped it opens above all that it has open.
     let highest = spawn.descriptors.iter().map(|descriptor| descriptor.number).max();
     let first = highest.map_or(3, |number| number.saturating_add(1).max(3));
-    let stored = mapped.iter().any(is_stored);
+    let writable = sharing::writable(&mapped);
     let (mut numbers, mut mapped) = (first.., mapped.into_iter());
-    let mut open = |file: &MappedFile| {
+    let mut open = |(index, file): (usize, &MappedFile)| {
         let object = match file.memory {
-            true => {
-                let known = moves.memory(&sharers, file);
-                known.map(|(pid, number)| Inherited::Memory { pid, number })
-            }
+            true => afield_sharing::mapped_memory(&image, index),
             false => mapped.next(),
         };
         let opened = object.zip(numbers.next());
-        // Memory that nobody has yet is made anew.
+        // The restore creates memory that is mapped only privately.
         opened.map_or(-1, |(object, number)| {
             spawn.descriptors.push(Descriptor { number, object });
             number as i32
         })
     };
-    let files: Vec<i32> = image.files.iter().map(&mut open).collect();
+    let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
+    moves.join((pid, &sharers), &mut spawn.descriptors);
     let descriptors = spawn.descriptors.clone();
     start(moves, pid, Task::Start(Box::new(spawn)))?;
-    if stored {
-        mapped::note(&doors.mount, pid, None);
-    }
+    sharing::note_writable(doors, pid, &writable);
     note(doors, pid, &descriptors, (of_children, death_signal));
     note_locks(doors, pid, &locked);
     circuits::moving::arrive(doors, pid, mailboxes);
-    let memory: Vec<MappedFile> = image.files.iter().filter(|file| file.memory).cloned().collect();
-    let restore = doors
+    doors
         .tracer
         .run(move |tracer| tracer.begin_restore(pid, image, (&files, &closed_on_execve)))?
-        .map_err(Refusal::new)?;
-    let numbers = memory.into_iter().filter_map(|file| {
-        let number = restore.descriptor_of(&file)?;
-        Some((file, number))
-    });
-    moves.note_memory(pid, numbers);
-    Ok(restore)
+        .map_err(Refusal::new)
 }
 
 /// Takes note of the files that a guest has open under these numbers, and may have locked.
@@ -229,9 +232,4 @@ fn note_edges(doors: &Doors, descriptors: &[Descriptor]) {
             doors.mount.files.handles.want_edges(*handle);
         }
     }
-}
-
-/// Whether a guest may store into a file that it has mapped.
-pub(super) fn is_stored(file: &Inherited) -> bool {
-    matches!(file, Inherited::File { flags, .. } if flags & libc::O_ACCMODE as u32 == libc::O_RDWR as u32)
 }

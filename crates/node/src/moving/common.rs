@@ -12,7 +12,6 @@ use super::departure::{LOOK_FIRST, LOOK_MAX, STILL_TIME_MAX, keep_still};
 use crate::door::Doors;
 use crate::door::sockets::promotion::{Apart, ApartKind as Kind, Common, give_home, locked_file, take_turn};
 use crate::fs::OWN;
-use crate::guests::Guests;
 use crate::guests::descriptors::{Descriptor, look_up};
 use crate::sys::compare::same_open_file;
 use crate::sys::inodes::fuse_node;
@@ -102,7 +101,7 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut own: Vec<(u32, Vec<u8>)> = Vec::new();
     let guest = Apart { doors, leader };
-    let leaves = leaves_behind(&doors.mount.guests, (pid, leader));
+    let leaves = leaves_behind(doors, (pid, leader));
     for (number, link) in descriptors_of(leader).filter(|(number, _)| !leaves(*number)) {
         match Kind::of(&link) {
             Some(Kind::Pipe | Kind::Counter) => own.push((number, link)),
@@ -159,14 +158,16 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
     common
 }
 
-/// Which descriptors a guest does not take along: what is closed when it executes a program, if it goes for that.
-pub(super) fn leaves_behind(guests: &Guests, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
+/// Which descriptors a guest does not take along: what is closed when it executes a program, if it goes for that. Also those
+/// of shared memory, which are described with its group.
+pub(super) fn leaves_behind(doors: &Doors, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
+    let deferred = super::sharing::deferred(doors, (pid, leader));
     let executes = {
-        let register = guests.lock();
+        let register = doors.mount.guests.lock();
         register.process(pid).is_some_and(|process| process.takes_copy)
     };
     let is_closed = |file: Descriptor| file.flags & libc::O_CLOEXEC as u64 != 0;
-    move |number| executes && look_up(leader, number).is_some_and(is_closed)
+    move |number| deferred.contains(&number) || executes && look_up(leader, number).is_some_and(is_closed)
 }
 
 /// The numbers and names of a process's descriptors.
@@ -180,7 +181,7 @@ pub(super) fn descriptors_of(leader: i32) -> impl Iterator<Item = (u32, Vec<u8>)
 }
 
 /// What the file service knows an open file as, if it is of home's tree.
-fn node_of(doors: &Doors, leader: i32, number: u32) -> Option<u64> {
+pub(super) fn node_of(doors: &Doors, leader: i32, number: u32) -> Option<u64> {
     let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
     let (mount, node) = fuse_node(&path)?;
     (doors.mount.files.places.is_mount(mount) && node & OWN == 0).then_some(node)

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use afield_image::{Image, Pages, Sleepers, Tracking};
 use afield_link::frame::Kind;
 use afield_link::moving::{MovedGuest, PIECE_BYTES_MAX};
-use afield_link::wire::{Inherited, Spawn};
+use afield_link::wire::Spawn;
 use afield_rpc::Answer;
 use tracing::debug;
 
 use super::descriptors::Table;
-use super::{Moves, Refusal, Step, common, descriptors, reply, sharers};
+use super::{Moves, Refusal, Step, common, descriptors, reply, sharing};
 use crate::door::sockets::promotion::{Turn, take_turn};
 use crate::door::waits;
 use crate::door::{Doors, circuits};
@@ -39,10 +39,11 @@ pub(super) fn depart(
 ) -> Option<Tracking> {
     // Its memory goes in large frames.
     afield_link::sys::keep_freed_memory();
-    let mut pages = match leave(moves, pid, &mut precopy) {
-        Ok((guest, pages)) => {
+    let (mut pages, image, given) = match leave(moves, pid, &mut precopy) {
+        Ok((guest, pages, image)) => {
+            let given: Vec<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
             reply(answer, &Ok(guest));
-            pages
+            (pages, image, given)
         }
         Err(refusal) => {
             stay(moves, pid);
@@ -56,6 +57,10 @@ pub(super) fn depart(
     for step in steps {
         match step {
             Step::Pages(answer) => reply(answer, &send(&moves.doors, pid, &mut pages, &mut piece)),
+            Step::Shared(group, answer) => {
+                let shared = sharing::describe(&moves.doors, (pid, &group), (&image, &given), &mut pages);
+                reply(answer, &shared);
+            }
             Step::Stay => {
                 stay(moves, pid);
                 break;
@@ -94,6 +99,7 @@ pub(super) fn stay(moves: &Moves, pid: u32) {
 
 /// It runs elsewhere. What is left here closes its files; home knows that these are not the deputy's any more.
 fn end(doors: &Doors, pid: u32) {
+    sharing::disown_mutexes(&doors.mount.guests, pid);
     if let Err(refusal) = doors.tracer.run(move |tracer| tracer.end_copy(pid)) {
         debug!("{pid} has left: {refusal}");
     }
@@ -127,18 +133,9 @@ impl Registered {
     }
 
     /// Puts together what another node has to know.
-    pub(super) fn describe(&self, image: &Image, open: Table) -> Result<MovedGuest, Refusal> {
+    pub(super) fn describe(&self, doors: &Doors, image: &Image, open: Table) -> Result<MovedGuest, Refusal> {
         let files = image.files.iter().filter(|file| !file.memory);
-        let mapped = files.map(|file| Inherited::File {
-            node: 0,
-            path: file.path.clone(),
-            inode: file.inode,
-            flags: match file.writable {
-                true => libc::O_RDWR as u32,
-                false => libc::O_RDONLY as u32,
-            },
-            offset: 0,
-        });
+        let mapped = files.map(|file| sharing::mapped_file(doors, file));
         Ok(MovedGuest {
             spawn: Spawn {
                 pid: self.pid,
@@ -169,7 +166,11 @@ impl Registered {
 }
 
 /// Stops a guest and looks at it.
-fn leave(moves: &Moves, pid: u32, precopy: &mut Option<Tracking>) -> Result<(MovedGuest, Pages), Refusal> {
+fn leave(
+    moves: &Moves,
+    pid: u32,
+    precopy: &mut Option<Tracking>,
+) -> Result<(MovedGuest, Pages, Image), Refusal> {
     let doors = &moves.doors;
     let guest = Registered::look(doors, pid)?;
     let leader = guest.leader;
@@ -191,7 +192,7 @@ fn leave(moves: &Moves, pid: u32, precopy: &mut Option<Tracking>) -> Result<(Mov
     let mut image = capture(doors, pid, &sleepers)?;
     // What it has stored into files of home's is there before anybody hears of it elsewhere; and what it has closed.
     if doors.mount.files.mapped.is_active() {
-        mapped::flush(&doors.mount, Some(pid));
+        mapped::flush(&doors.mount, None);
     }
     fs::settle(&doors.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
     let open = descriptors::give(doors, (pid, leader))?;
@@ -199,11 +200,13 @@ fn leave(moves: &Moves, pid: u32, precopy: &mut Option<Tracking>) -> Result<(Mov
         Some(tracking) => tracking.finish(&mut image)?,
         None => Pages::new(leader, &image)?,
     };
-    let mut described = guest.describe(&image, open)?;
+    let mut described = guest.describe(doors, &image, open)?;
     described.mailboxes = circuits::moving::describe(doors, (pid, leader))?;
-    described.sharers = sharers(&doors.mount.guests, pid);
+    described
+        .sharers
+        .extend(sharing::is_involved(doors, (pid, leader)).then_some(pid));
     drop(turn);
-    Ok((described, pages))
+    Ok((described, pages, image))
 }
 
 /// A guest that has a socket of the node's own for a connection of home's gets that itself again.

@@ -63,7 +63,7 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32)) -> Result<Table, Refusal> 
                 .and_then(|name| name.parse::<u32>().ok()),
         );
     }
-    let leaves = leaves_behind(&doors.mount.guests, (pid, leader));
+    let leaves = leaves_behind(doors, (pid, leader));
     numbers.retain(|number| !leaves(*number));
     numbers.sort_unstable();
     let mut table = Table::default();

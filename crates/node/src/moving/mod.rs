@@ -11,13 +11,14 @@ mod departure;
 mod descriptors;
 mod precopy;
 mod renewal;
-mod together;
+mod sharing;
 
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_link::moving::{FRAME_BYTES_MAX, MovedGuest, PIECES_MAX, Refusal};
+use afield_link::sharing::SharedDescriptors;
 use afield_rpc::Answer;
 use tracing::debug;
 
@@ -25,7 +26,7 @@ use crate::door::Doors;
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
 use crate::sys::process;
-pub use together::sharers;
+pub use sharing::sharers;
 
 /// What home asks of a guest's thread.
 #[derive(Debug)]
@@ -34,6 +35,8 @@ pub enum Step {
     Round(Answer<Result<(), String>>),
     /// Its memory has gone ahead: it follows.
     Depart(Answer<Result<MovedGuest, Refusal>>),
+    /// Its whole group is stopped.
+    Shared(Vec<u32>, Answer<Result<SharedDescriptors, Refusal>>),
     /// The next piece of its memory.
     Pages(Answer<Result<u32, String>>),
     /// It goes on here.
@@ -57,6 +60,7 @@ impl Step {
     fn refuse(self, why: &str) {
         match self {
             Self::Depart(answer) => reply(answer, &Err(why.into())),
+            Self::Shared(_, answer) => reply(answer, &Err(why.into())),
             Self::Pages(answer) => reply(answer, &Err(why.to_owned())),
             Self::Round(answer) | Self::Renew(_, answer) | Self::Filled(answer) | Self::Complete(answer) => {
                 reply(answer, &Err(why.to_owned()));
@@ -84,11 +88,19 @@ pub struct Moves {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Each with a number, since an earlier one's may still be at its end.
-    threads: HashMap<u32, (u64, SyncSender<Step>)>,
+    /// The thread of each guest's latest move.
+    threads: HashMap<u32, Worker>,
     number_next: u64,
-    /// Memory that those have who are being made.
-    memory: together::Open,
+    arriving: sharing::Arriving,
+}
+
+#[derive(Debug)]
+struct Worker {
+    number: u64,
+    /// `None` once the move is cancelled.
+    steps: Option<SyncSender<Step>>,
+    /// Disconnects when the thread ends.
+    end: Receiver<()>,
 }
 
 impl Moves {
@@ -107,42 +119,41 @@ impl Moves {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A guest's thread gets its steps from this; `None` if it has one already.
-    fn enter(&self, pid: u32) -> Option<(u64, Receiver<Step>)> {
-        let (sender, steps) = sync_channel(STEPS_MAX);
-        let mut state = self.lock();
-        if state.threads.contains_key(&pid) {
-            return None;
-        }
-        let number = state.number_next;
-        state.number_next += 1;
-        state.threads.insert(pid, (number, sender));
-        Some((number, steps))
-    }
-
     /// A guest's thread has ended.
     fn leave(&self, pid: u32, number: u64) {
-        if self
-            .lock()
+        let mut state = self.lock();
+        state.arriving.remove(&pid);
+        if state
             .threads
             .get(&pid)
-            .is_some_and(|(other, _)| *other == number)
+            .is_some_and(|worker| worker.number == number)
         {
-            self.forget(pid);
+            state.threads.remove(&pid);
         }
     }
 
-    /// The guest is moved no more: its thread ends.
+    /// Cancels the move of a guest that is about to be killed.
     pub fn forget(&self, pid: u32) {
-        let mut state = self.lock();
-        state.threads.remove(&pid);
-        state.memory.forget(pid);
+        let steps = self
+            .lock()
+            .threads
+            .get_mut(&pid)
+            .and_then(|worker| worker.steps.take());
+        let guests = &self.doors.mount.guests;
+        if steps.is_some() && guests.process(pid) == Some(false) {
+            sharing::disown_mutexes(guests, pid);
+        }
     }
 
     /// Has a guest's thread do something. Gives it back if there is none, or it has too much to do.
     fn give(&self, pid: u32, step: Step) -> Result<(), TrySendError<Step>> {
-        match self.lock().threads.get(&pid) {
-            Some((_, thread)) => thread.try_send(step),
+        match self
+            .lock()
+            .threads
+            .get(&pid)
+            .and_then(|worker| worker.steps.as_ref())
+        {
+            Some(thread) => thread.try_send(step),
             None => Err(TrySendError::Disconnected(step)),
         }
     }
@@ -210,18 +221,26 @@ impl Moves {
         work: impl FnOnce(&Self, Receiver<Step>, Answer<Result<T, E>>) + Send + 'static,
     ) where
         T: serde::Serialize + Send + 'static,
-        E: serde::Serialize + From<Refusal> + Send + 'static,
+        E: serde::Serialize + Send + 'static,
     {
-        let Some((number, steps)) = self.enter(pid) else {
-            let refusal = Refusal::temporary(format!("process {pid} is being moved already"));
-            let refuse = move |_: &Arc<Doors>| reply(answer, &Err(refusal.into()));
-            return self.doors.with_memory(Box::new(refuse));
+        let ((sender, steps), (alive, end)) = (sync_channel(STEPS_MAX), sync_channel(0));
+        let (number, previous) = {
+            let mut state = self.lock();
+            state.number_next += 1;
+            let (number, steps) = (state.number_next, Some(sender));
+            let previous = state.threads.insert(pid, Worker { number, steps, end });
+            (number, previous.map(|worker| worker.end))
         };
         self.doors.mount.facts.end();
         let working = Arc::clone(self);
         let started = start("move", move || {
+            // Home begins a move only after it has ended the last one, whose thread may still have steps in its queue.
+            if let Some(end) = previous {
+                let _ = end.recv();
+            }
             work(&working, steps, answer);
             working.leave(pid, number);
+            drop(alive);
         });
         if let Err(error) = started {
             // To let go of an answer says that there is none.

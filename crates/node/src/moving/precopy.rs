@@ -80,5 +80,5 @@ fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal
         descriptors: descriptors::with_offsets_at_home(doors, guest.leader),
         closed_on_execve: Vec::new(),
     };
-    Ok((guest.describe(&image, open)?, still_ns, tracking))
+    Ok((guest.describe(doors, &image, open)?, still_ns, tracking))
 }

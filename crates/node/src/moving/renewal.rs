@@ -12,9 +12,8 @@ use afield_image::Restore;
 use afield_link::moving::MovedGuest;
 use afield_link::wire::{Descriptor, Inherited, Spawn};
 
-use super::{Moves, Refusal, arrival};
+use super::{Moves, Refusal, arrival, sharing};
 use crate::door::circuits;
-use crate::fs::mapped;
 use crate::spawner::{Furnishing, Prepared, Task};
 use crate::trace::Renewal;
 
@@ -47,9 +46,12 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     } = guest;
     let pid = spawn.pid;
     let image = arrival::decode(&image, mapped.len())?;
-    let stored = mapped.iter().any(arrival::is_stored);
+    let writable = sharing::writable(&mapped);
     if image.files.iter().any(|file| file.memory) {
         return Err(Refusal::new("it has shared memory"));
+    }
+    if mapped.iter().any(|file| matches!(file, Inherited::Handle { .. })) {
+        return Err(Refusal::new("it has mapped a descriptor from home"));
     }
     let open = std::mem::take(&mut spawn.descriptors);
     let seekable: Vec<u32> = open.iter().map(|descriptor| descriptor.number).collect();
@@ -81,9 +83,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         channel: its.into(),
     };
     arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))?;
-    if stored {
-        mapped::note(&doors.mount, pid, None);
-    }
+    sharing::note_writable(doors, pid, &writable);
     let restore = doors
         .tracer
         .run(move |tracer| tracer.begin_restore(pid, image, (&files, &[])))?;
@@ -120,7 +120,7 @@ impl Precopy {
         let pid = spawn.pid;
         self.refuse_changes(&spawn)?;
         let image = arrival::decode(&image, mapped.len())?;
-        let stored = mapped.iter().any(arrival::is_stored);
+        let writable = sharing::writable(&mapped);
         // What it has mapped since is opened with what it has open.
         let mut descriptors = spawn.descriptors;
         let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
@@ -164,9 +164,7 @@ impl Precopy {
         sent.recv_timeout(FURNISH_TIME_MAX)
             .map_err(|_| Refusal::new("what it has open cannot be opened in time"))?
             .map_err(|error| Refusal::new(error.to_string()))?;
-        if stored {
-            mapped::note(&doors.mount, pid, None);
-        }
+        sharing::note_writable(doors, pid, &writable);
         let renewed = doors
             .tracer
             .run(move |tracer| tracer.renew(pid, restore, image, &renewal))?;
@@ -181,6 +179,13 @@ impl Precopy {
         let changed = |what: &str| Err(Refusal::new(format!("it has changed {what} meanwhile")));
         if now.directory != then.directory {
             return changed("its working directory");
+        }
+        if now
+            .descriptors
+            .iter()
+            .any(|open| matches!(open.object, Inherited::Memory(_)))
+        {
+            return changed("its shared memory");
         }
         if now.ids != then.ids {
             return changed("its ids");

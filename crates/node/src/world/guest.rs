@@ -184,6 +184,7 @@ fn open_all(
     let mut opened: Vec<(RawFd, OwnedFd)> = Vec::with_capacity(descriptors.len());
     let mut handles = HashMap::new();
     let mut own = OwnObjects::default();
+    let mut memory = afield_sharing::MemoryFiles::default();
     for descriptor in descriptors {
         *step = format!("descriptor {}", descriptor.number);
         let handle = match descriptor.object {
@@ -207,6 +208,9 @@ fn open_all(
                 let end = own.take(*object, *end, making)?;
                 rustix::io::fcntl_dupfd_cloexec(&end, base)?
             }
+            (None, Inherited::Memory(file)) => {
+                rustix::io::fcntl_dupfd_cloexec(memory.open(file, (hidden.as_fd(), HIDDEN_PROC))?, base)?
+            }
             (None, _) => open(descriptor, hidden, base)?,
         };
         if let Some(handle) = handle {
@@ -215,7 +219,7 @@ fn open_all(
         opened.push((descriptor.number as RawFd, file));
     }
     // Ends that nobody has are closed.
-    drop(own);
+    drop((own, memory));
     "descriptors".clone_into(step);
     // Nothing that owns a descriptor below `base` is used from here on.
     process::close_range(0, base as u32 - 1)?;
@@ -367,12 +371,9 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
             making::set_flags(&epoll, *flags)?;
             epoll
         }
-        Inherited::Memory { pid, number } => {
-            let path = format!("{HIDDEN_PROC}/{pid}/fd/{number}");
-            rustix::fs::openat(hidden, path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?
-        }
+        Inherited::Borrowed { pid, number } => afield_sharing::borrow(*pid, *number)?,
         // One of a lower number has been opened.
-        Inherited::Same { .. } | Inherited::Own { .. } | Inherited::Channel => {
+        Inherited::Same { .. } | Inherited::Own { .. } | Inherited::Channel | Inherited::Memory(_) => {
             return Err(io::ErrorKind::InvalidInput.into());
         }
     };

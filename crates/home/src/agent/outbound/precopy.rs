@@ -78,8 +78,10 @@ fn try_to_send(
     if let Err(why) = told(&target.name, target.node.prepare(guest)) {
         return not_precopy(&why);
     }
-    let pages = tracking.round().map_err(unread)?;
-    let bytes = copy(pid, pages, target, &mut |count| watcher(Progress::Precopy(count)))?;
+    let mut pages = tracking.round().map_err(unread)?;
+    let bytes = copy(pid, &mut pages, target, &mut |count| {
+        watcher(Progress::Precopy(count))
+    })?;
     debug!("{bytes} bytes of process {pid} have gone ahead");
     Ok(Some(Precopy {
         tracking,
@@ -93,7 +95,7 @@ impl Process {
     fn look_precopy(&self) -> Result<(MovedGuest, Tracking), String> {
         let image =
             capture(&self.held.threads, &self.held.sleepers).map_err(|refusal| refusal.to_string())?;
-        let open = Open::of(self.pid)?;
+        let open = Open::of(self.pid, &[])?;
         let inventory = Inventory::of_copies(&open.copies);
         let inventory = inventory.map_err(|error| format!("its descriptors: {error}"))?;
         let (mut guest, directory) = describe(self.pid, &image, (&inventory, 0), &open)?;
@@ -121,7 +123,7 @@ fn unread(error: std::io::Error) -> String {
 /// Sends pages to a node. `progress` hears how many bytes that are by now.
 pub(super) fn copy(
     pid: u32,
-    mut pages: Pages,
+    pages: &mut Pages,
     target: &Session,
     progress: &mut dyn FnMut(u64) -> Result<(), String>,
 ) -> Result<u64, String> {

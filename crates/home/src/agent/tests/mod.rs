@@ -14,6 +14,7 @@ use afield_link::control::{
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::secure::Fingerprint;
+use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::stream::{Reader, Writer, split};
 use afield_link::wire::{
     self, CallHeader, CallReply, Descriptor, HandleHeader, HandleOp, Inherited, MountPoint, Spawn,
@@ -141,7 +142,16 @@ impl Asked for Heard {
         self.add(Said::Other("rights_differ".to_owned()))
     }
 
-    fn sharers(&self, _: u32, answer: Answer<Vec<u32>>) -> Result<(), String> {
+    fn shared(
+        &self,
+        _: u32,
+        _: Vec<u32>,
+        _: Answer<Result<SharedDescriptors, Refusal>>,
+    ) -> Result<(), String> {
+        self.add(Said::Other("shared".to_owned()))
+    }
+
+    fn sharers(&self, _: Vec<u32>, answer: Answer<Sharers>) -> Result<(), String> {
         drop(answer);
         self.add(Said::Other("sharers".to_owned()))
     }

@@ -10,6 +10,7 @@ use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode};
 use afield_link::control::OPENED_TOLD;
 use afield_link::invalidation::Change;
 use afield_link::prefetch;
+use afield_link::sharing::ALIAS_PREFIX;
 use afield_plain::Plain;
 
 use super::answers;
@@ -84,6 +85,8 @@ impl Question {
     pub fn of(request: &Request<'_>, way: Option<Way>) -> Option<Self> {
         let node = request.header.node;
         match request.opcode {
+            // Aliases are in no listing.
+            Opcode::Lookup if request.name().ok()?.starts_with(ALIAS_PREFIX.as_bytes()) => None,
             Opcode::Lookup => Some(Self::Name(node, request.name().ok()?.into())),
             Opcode::ReadLink => Some(Self::Link(node)),
             Opcode::GetAttributes => Some(Self::Attributes(node)),

@@ -185,6 +185,11 @@ impl Home {
         lock(&self.locked).insert(node);
     }
 
+    /// Whether a guest may hold a lock on this file.
+    pub fn may_be_locked(&self, node: u64) -> bool {
+        lock(&self.locked).contains(&node)
+    }
+
     /// Whether a guest may hold a lock, so that home must learn of closed files in good time.
     pub fn has_locks(&self) -> bool {
         !lock(&self.locked).is_empty()

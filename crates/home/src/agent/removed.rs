@@ -1,0 +1,96 @@
+//! Files that a moving process uses although their path no longer leads to them.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use afield_link::sharing::ALIAS_PREFIX;
+use rustix::fs::{Mode, OFlags};
+
+use super::lock;
+use super::moving::leads_to;
+use super::session::Session;
+
+pub(super) fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+pub(super) fn open_path(path: impl AsRef<Path>) -> Option<OwnedFd> {
+    rustix::fs::open(path.as_ref(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
+}
+
+/// The nearest directory above a path that still exists, and its device number.
+pub(super) fn directory_above(path: &Path) -> Option<(&Path, u64)> {
+    let status = |path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir);
+    path.ancestors()
+        .skip(1)
+        .find_map(|path| Some((path, status(path)?.dev())))
+}
+
+pub(super) fn has_name(file: &OwnedFd) -> bool {
+    rustix::fs::fstat(file).is_ok_and(|status| status.st_nlink > 0)
+}
+
+/// Whether a path was made by [`Aliases::path_to`].
+pub(super) fn is_alias(path: &Path) -> bool {
+    path.file_name()
+        .is_some_and(|name| name.as_bytes().starts_with(ALIAS_PREFIX.as_bytes()))
+}
+
+impl Session {
+    /// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
+    pub(super) fn mapped_file(&self, path: &[u8], inode: u64) -> Option<OwnedFd> {
+        let is_it = |file: &OwnedFd| {
+            rustix::fs::fstat(file)
+                .is_ok_and(|status| self.files.inode_shown(status.st_dev, status.st_ino) == inode)
+        };
+        let by_number = || self.files.find_in_use(directory_above(as_path(path))?.1, inode);
+        open_path(as_path(path)).filter(is_it).or_else(by_number)
+    }
+}
+
+/// The temporary names of one move in its target's file service. Dropping this removes them.
+pub(super) struct Aliases {
+    target: Arc<Session>,
+    ids: Mutex<Vec<u64>>,
+}
+
+impl Aliases {
+    pub(super) fn new(target: &Arc<Session>) -> Self {
+        Self {
+            target: Arc::clone(target),
+            ids: Mutex::default(),
+        }
+    }
+
+    /// A path by which the target can open a file: its own, or else an alias.
+    pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, String> {
+        let mut path =
+            fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+        if !leads_to(&path, &file) {
+            let nameless = || format!("{}, which has no name any more", path.display());
+            let is_regular =
+                rustix::fs::fstat(&file).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFREG);
+            // In its own file system, so that the node has one inode for the alias and for any other name of the file.
+            let (directory, _) = directory_above(&path)
+                .filter(|_| is_regular)
+                .ok_or_else(nameless)?;
+            let id = self.target.files.add_alias(file).map_err(|_| nameless())?;
+            lock(&self.ids).push(id);
+            path = directory.join(format!("{ALIAS_PREFIX}{id}"));
+        }
+        Ok(path.into_os_string().into_vec())
+    }
+}
+
+impl Drop for Aliases {
+    fn drop(&mut self) {
+        for id in lock(&self.ids).drain(..) {
+            self.target.files.remove_alias(id);
+        }
+    }
+}

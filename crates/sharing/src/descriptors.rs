@@ -1,0 +1,153 @@
+//! The source's side: which descriptors move with a group, and which member sends which shared pages.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use afield_abi::state::shared::LOCKED_MEMORY_FILE;
+use afield_image::{Content, Image, Pages};
+use afield_link::moving::Refusal;
+use afield_link::sharing::{Attributes, MemoryFile, ObjectId, SharedDescriptors};
+use afield_link::wire::{Descriptor, Inherited};
+
+use crate::procfs::{OpenFile, View};
+use crate::survey::{Survey, User};
+use crate::sys::same_open_file;
+
+fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
+    one.object.id == other.object.id && same_open_file((one.tid, one.number), (other.tid, other.number))
+}
+
+impl Survey {
+    /// The descriptors of a member that move with the group. The target opens a file again, which would lose its locks
+    /// and split an offset that is shared with an outsider; such descriptors are left to the deputy.
+    pub fn carried(&self, pid: u32) -> Vec<&OpenFile> {
+        let is_carried = |file: &&OpenFile| {
+            let is_bound = |user: &User| {
+                let writes = |view: &View| view.object.id == file.object.id && view.binds();
+                user.is_member && (file.is_on_device && file.object.is_ipc() || user.views.iter().any(writes))
+            };
+            let holds = |user: &User| user.files.iter().any(|other| is_same(file, other));
+            file.object.is_memory
+                || file.flags as i32 & (libc::O_PATH | libc::O_DIRECT) == 0
+                    && !self.open_files(file.object.id).any(|other| other.is_locked)
+                    && self.users.iter().all(|user| is_bound(user) || !holds(user))
+        };
+        let files = self.user(pid).into_iter().flat_map(|user| &user.files);
+        files.filter(is_carried).collect()
+    }
+
+    /// Describes [carried](Self::carried) descriptors of the member `pid`. `order` is the whole group, in the order in which the
+    /// target creates it. `locate` gives the `node` and `path` of an [`Inherited::File`].
+    ///
+    /// # Errors
+    /// If a memfd is locked or cannot be read, and those of `locate`.
+    pub fn describe(
+        &self,
+        (pid, order): (u32, &[u32]),
+        files: &[&OpenFile],
+        mut locate: impl FnMut(&OpenFile) -> Result<(u64, Vec<u8>), Refusal>,
+    ) -> Result<SharedDescriptors, Refusal> {
+        let mut described = SharedDescriptors::default();
+        for &file in files {
+            let (number, flags, offset) = (file.number, file.flags, file.offset);
+            if file.is_locked {
+                return Err(LOCKED_MEMORY_FILE
+                    .refusal(format_args!("descriptor {number}"))
+                    .into());
+            }
+            let object = match self.first(order, |other| is_same(file, other)) {
+                Some((other, number)) if other != pid => Inherited::Borrowed { pid: other, number },
+                Some((_, other)) if other != number => Inherited::Same { number: other },
+                _ if file.object.is_memory => {
+                    let sends = self.sender(order, file.object.id) == Some((pid, number));
+                    Inherited::Memory(Box::new(MemoryFile {
+                        flags,
+                        offset: offset as u64,
+                        attributes: sends.then(|| attributes(file)).transpose()?,
+                        ..MemoryFile::new(file.object.id, &file.object.path)
+                    }))
+                }
+                _ => {
+                    let (node, path) = locate(file)?;
+                    Inherited::File {
+                        node,
+                        path,
+                        inode: file.object.id.1,
+                        flags,
+                        offset,
+                    }
+                }
+            };
+            described.descriptors.push(Descriptor { number, object });
+            if flags as i32 & libc::O_CLOEXEC != 0 {
+                described.closed_on_execve.push(number);
+            }
+        }
+        Ok(described)
+    }
+
+    /// Adjusts the pages of the member `pid` so that the group sends shared memory once. A descriptor is preferred to a mapping:
+    /// it reaches the unmapped parts too, and shows the holes.
+    pub fn assign_pages(&self, (pid, order): (u32, &[u32]), image: &Image, pages: &mut Pages) {
+        for file in self.user(pid).into_iter().flat_map(|user| &user.files) {
+            if self.sender(order, file.object.id) == Some((pid, file.number)) {
+                pages.add_memory_file(file.number);
+            }
+        }
+        let earlier = order
+            .iter()
+            .take_while(|other| **other != pid)
+            .filter_map(|other| self.user(*other));
+        let earlier: Vec<&View> = earlier.flat_map(|user| &user.views).collect();
+        let is_sent = |mapping: &&afield_image::Mapping| {
+            let Content::File {
+                file,
+                offset,
+                shared: true,
+            } = mapping.content
+            else {
+                return false;
+            };
+            let Some(file) = image.files.get(file as usize).filter(|file| file.memory) else {
+                return false;
+            };
+            let (id, end) = ((file.device, file.inode), offset + mapping.span.length());
+            let covers =
+                |view: &&View| view.object.id == id && view.range.start <= offset && end <= view.range.end;
+            self.sender(order, id).is_some() || earlier.iter().any(covers)
+        };
+        let sent: Vec<_> = image
+            .mappings
+            .iter()
+            .filter(is_sent)
+            .map(|mapping| mapping.span)
+            .collect();
+        pages.leave_out(&sent);
+    }
+
+    /// The member and descriptor through which the contents of a memfd are sent.
+    fn sender(&self, order: &[u32], id: ObjectId) -> Option<(u32, u32)> {
+        self.first(order, |file| file.object.is_memory && file.object.id == id)
+    }
+
+    fn first(&self, order: &[u32], is_wanted: impl Fn(&OpenFile) -> bool) -> Option<(u32, u32)> {
+        let find = |&pid: &u32| {
+            Some((
+                pid,
+                self.user(pid)?.files.iter().find(|file| is_wanted(file))?.number,
+            ))
+        };
+        order.iter().find_map(find)
+    }
+}
+
+fn attributes(file: &OpenFile) -> io::Result<Attributes> {
+    let file = File::open(file.link())?;
+    let status = file.metadata()?;
+    Ok(Attributes {
+        size: status.len(),
+        mode: status.mode() & 0o777,
+        seals: rustix::fs::fcntl_get_seals(&file)?.bits(),
+    })
+}

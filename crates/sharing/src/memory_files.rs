@@ -1,0 +1,97 @@
+//! The target's side: one memfd for each memory object of a group.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+
+use afield_image::{Content, Image};
+use afield_link::sharing::{Attributes, MemoryFile, ObjectId};
+use afield_link::wire::{Descriptor, Inherited};
+use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, SeekFrom};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+/// The memfds that have been created, by the ids of the objects at the source.
+#[derive(Debug, Default)]
+pub struct MemoryFiles(HashMap<ObjectId, OwnedFd>);
+
+impl MemoryFiles {
+    /// Returns a new open file description. `proc` is the path of procfs, relative to `directory`.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn open(
+        &mut self,
+        file: &MemoryFile,
+        (directory, proc): (BorrowedFd<'_>, &str),
+    ) -> io::Result<OwnedFd> {
+        let own = |file: &OwnedFd| format!("{proc}/thread-self/fd/{}", file.as_raw_fd());
+        let path = match (file.origin, self.0.entry(file.id)) {
+            (Some((pid, number)), _) => format!("{proc}/{pid}/fd/{number}"),
+            (None, Entry::Occupied(known)) => own(known.get()),
+            (None, Entry::Vacant(new)) => {
+                let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+                own(new.insert(rustix::fs::memfd_create(file.name.as_slice(), flags)?))
+            }
+        };
+        let kept = OFlags::ACCMODE | OFlags::APPEND | OFlags::NONBLOCK | OFlags::PATH;
+        let flags = OFlags::from_bits_retain(file.flags) & kept | OFlags::CLOEXEC;
+        let opened = rustix::fs::openat(directory, path, flags, Mode::empty())?;
+        if file.offset > 0 {
+            rustix::fs::seek(&opened, SeekFrom::Start(file.offset))?;
+        }
+        Ok(opened)
+    }
+}
+
+/// Duplicates a descriptor of another process.
+///
+/// # Errors
+/// The kernel's.
+pub fn borrow(pid: u32, number: u32) -> io::Result<OwnedFd> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
+    let process = pidfd_open(pid.ok_or(io::ErrorKind::InvalidInput)?, PidfdFlags::empty())?;
+    let number = i32::try_from(number).map_err(|_| io::ErrorKind::InvalidInput)?;
+    Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?)
+}
+
+/// What to open for the image's file with this index, if that is memory with a shared mapping.
+pub fn mapped_memory(image: &Image, index: usize) -> Option<Inherited> {
+    let file = image.files.get(index).filter(|file| file.memory)?;
+    let mut contents = image.mappings.iter().map(|mapping| &mapping.content);
+    contents
+        .any(|content| matches!(content, Content::File { file, shared: true, .. } if *file as usize == index))
+        .then(|| Inherited::Memory(Box::new(MemoryFile::new((file.device, file.inode), &file.path))))
+}
+
+/// The argument for [`set_attributes`].
+pub fn pending_attributes(descriptors: &[Descriptor]) -> Vec<(u32, Attributes)> {
+    let pending = |descriptor: &Descriptor| match &descriptor.object {
+        Inherited::Memory(file) => Some((descriptor.number, file.attributes?)),
+        _ => None,
+    };
+    descriptors.iter().filter_map(pending).collect()
+}
+
+/// Sizes and seals memfds of a process. Seals forbid mapping and writing, so the whole group must have its memory already.
+///
+/// # Errors
+/// The kernel's.
+pub fn set_attributes(tid: i32, pending: &[(u32, Attributes)]) -> io::Result<()> {
+    for &(number, Attributes { size, mode, seals }) in pending {
+        let file = afield_image::open_memory_file(tid, number)?;
+        file.set_len(size)?;
+        // Before the seals: on an executable file `F_SEAL_EXEC` implies the write seals.
+        if file.metadata()?.mode() & 0o777 != mode {
+            rustix::fs::fchmod(&file, Mode::from_raw_mode(mode & 0o777))?;
+        }
+        let seals = SealFlags::from_bits_retain(seals);
+        match rustix::fs::fcntl_add_seals(&file, seals) {
+            // Linux before 6.3.
+            Err(rustix::io::Errno::INVAL) => rustix::fs::fcntl_add_seals(&file, seals - SealFlags::EXEC)?,
+            result => result?,
+        }
+    }
+    Ok(())
+}

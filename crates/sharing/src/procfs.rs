@@ -1,0 +1,228 @@
+//! Shared mappings and descriptors as `/proc` shows them. Nothing here sends a request to a file system.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::ops::Range;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+
+use afield_link::sharing::ObjectId;
+use rustix::fs::{AtFlags, CWD, SealFlags, StatxFlags};
+
+const DELETED: &[u8] = b" (deleted)";
+
+/// A file or memory that a process maps with `MAP_SHARED`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Object {
+    pub id: ObjectId,
+    /// The path by which it was opened; it may lead nowhere now.
+    pub path: Vec<u8>,
+    /// It is in no mounted file system.
+    pub is_memory: bool,
+}
+
+impl Object {
+    fn new(id: ObjectId, shown: &[u8]) -> Self {
+        let path = shown.strip_suffix(DELETED);
+        let is_memory = match path {
+            Some(path) => path.starts_with(b"/memfd:") || path == b"/dev/zero" || path == b"/anon_hugepage",
+            None => shown.starts_with(b"[anon_shmem:"),
+        };
+        Self {
+            id,
+            path: path.unwrap_or(shown).to_vec(),
+            is_memory,
+        }
+    }
+
+    /// Whether it is a POSIX shared memory object or semaphore.
+    pub fn is_posix(&self) -> bool {
+        self.path.starts_with(b"/dev/shm/")
+    }
+
+    /// Whether it exists in order to be shared. Such an object binds every process that maps it or has it open.
+    pub(crate) fn is_ipc(&self) -> bool {
+        self.is_memory || self.is_posix()
+    }
+
+    /// The directory in which it was opened.
+    pub fn directory(&self) -> Option<&Path> {
+        Path::new(OsStr::from_bytes(&self.path)).parent()
+    }
+}
+
+/// A `MAP_SHARED` mapping.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct View {
+    pub(crate) object: Object,
+    /// The mapped bytes of the object.
+    pub(crate) range: Range<u64>,
+    is_writable: bool,
+}
+
+impl View {
+    /// Whether this mapping binds together all processes that map the object. Read-only caches, such as fonts, do not.
+    pub(crate) fn binds(&self) -> bool {
+        self.is_writable || self.object.is_ipc()
+    }
+
+    /// Parses a line of `/proc/PID/maps`.
+    fn parse(line: &[u8]) -> Option<Self> {
+        let mut words = line.splitn(6, |&byte| byte == b' ');
+        let mut word = || std::str::from_utf8(words.next()?).ok();
+        let hex = |text| u64::from_str_radix(text, 16).ok();
+        let (start, end) = word()?.split_once('-')?;
+        let access = word()?.strip_suffix('s')?;
+        let offset = hex(word()?)?;
+        let (major, minor) = word()?.split_once(':')?;
+        let id = ((hex(major)? as u32, hex(minor)? as u32), word()?.parse().ok()?);
+        let object = Object::new(id, words.next()?.trim_ascii_start());
+        // Devices, System V segments and kernel objects are judged when the process is captured.
+        let is_special = [&b"/dev/"[..], b"/SYSV", b"/[aio]"].map(|start| object.path.starts_with(start));
+        let is_file = object.path.starts_with(b"/") && !is_special.contains(&true);
+        (is_file || object.is_ipc() || object.path.starts_with(b"/dev/hugepages/")).then_some(Self {
+            object,
+            range: offset..offset.checked_add(hex(end)?.checked_sub(hex(start)?)?)?,
+            // An inaccessible mapping is waiting for `mprotect`.
+            is_writable: access.contains('w') || access == "---",
+        })
+    }
+}
+
+/// The shared mappings of a process; none if it has ended or is hidden from the caller.
+pub(crate) fn views(tid: i32) -> Vec<View> {
+    let maps = fs::read(format!("/proc/{tid}/maps")).unwrap_or_default();
+    maps.split(|&byte| byte == b'\n')
+        .filter_map(View::parse)
+        .collect()
+}
+
+/// A descriptor of a shared object.
+#[derive(Debug, Clone)]
+pub struct OpenFile {
+    /// A thread of the process that has it.
+    pub tid: i32,
+    pub number: u32,
+    pub object: Object,
+    /// As for `open`.
+    pub(crate) flags: u32,
+    pub(crate) offset: i64,
+    /// This kernel has a lock that was taken through it.
+    pub(crate) is_locked: bool,
+    /// The device number matches too. On btrfs and overlayfs `maps` and `stat` disagree about it.
+    pub(crate) is_on_device: bool,
+}
+
+impl OpenFile {
+    /// Its link in `/proc`.
+    pub fn link(&self) -> String {
+        format!("/proc/{}/fd/{}", self.tid, self.number)
+    }
+
+    fn read(tid: i32, number: u32, candidates: &[&Object]) -> Option<Self> {
+        let info = fs::read_to_string(format!("/proc/{tid}/fdinfo/{number}")).ok()?;
+        let field = |name| {
+            info.lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::trim)
+        };
+        let inode: u64 = field("ino:")?.parse().ok()?;
+        let mut candidates = candidates.iter().filter(|object| object.id.1 == inode).peekable();
+        let first = *candidates.peek()?;
+        let link = format!("/proc/{tid}/fd/{number}");
+        // With an empty mask FUSE gives the device number to any caller, without a request.
+        let status = rustix::fs::statx(CWD, &link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
+        let exact = candidates.find(|object| object.id.0 == (status.stx_dev_major, status.stx_dev_minor));
+        let object = *exact.unwrap_or(first);
+        let seals = || rustix::fs::fcntl_get_seals(fs::File::open(&link).ok()?).ok();
+        // Copies of constant contents are as good as the original.
+        if object.is_memory
+            && (exact.is_none() || seals().is_some_and(|seals| seals.contains(SealFlags::WRITE)))
+        {
+            return None;
+        }
+        Some(Self {
+            tid,
+            number,
+            object: object.clone(),
+            flags: u32::from_str_radix(field("flags:")?, 8).ok()?,
+            offset: field("pos:")?.parse().ok()?,
+            is_locked: field("lock:").is_some(),
+            is_on_device: exact.is_some(),
+        })
+    }
+}
+
+/// The descriptors of a process in ascending order, each with an object that has no id yet.
+fn links(tid: i32) -> impl Iterator<Item = (u32, Object)> {
+    let entries = fs::read_dir(format!("/proc/{tid}/fd"));
+    entries.into_iter().flatten().flatten().filter_map(|entry| {
+        let number = entry.file_name().to_str()?.parse().ok()?;
+        let link = fs::read_link(entry.path()).ok()?.into_os_string().into_vec();
+        Some((number, Object::new(ObjectId::default(), &link)))
+    })
+}
+
+/// The descriptors that a process has of these objects.
+pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> Vec<OpenFile> {
+    let read = |(number, shown): (u32, Object)| {
+        let fits =
+            |object: &&Object| object.is_memory == shown.is_memory && object.directory() == shown.directory();
+        let candidates: Vec<_> = objects.iter().copied().filter(fits).collect();
+        candidates.first()?;
+        OpenFile::read(tid, number, &candidates)
+    };
+    links(tid).filter_map(read).collect()
+}
+
+/// Whether a process has a writable shared mapping, or an object that exists in order to be shared. Looks at no other process.
+pub fn may_share(tid: i32) -> bool {
+    views(tid).iter().any(View::binds) || links(tid).any(|(_, object)| object.is_ipc())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mappings_are_classified() {
+        for (access, path, expected) in [
+            ("rw-s", "/dev/zero (deleted)", Some((true, true))),
+            ("r--s", "/memfd:a b (deleted)", Some((true, true))),
+            ("rw-s", "[anon_shmem:pool]", Some((true, true))),
+            ("r--s", "/dev/shm/sem.x (deleted)", Some((false, true))),
+            ("rw-s", "/memfd:file", Some((false, true))),
+            ("---s", "/tmp/f", Some((false, true))),
+            ("r--s", "/usr/lib/gconv.cache", Some((false, false))),
+            ("rw-p", "/memfd:x (deleted)", None),
+            ("rw-s", "anon_inode:[io_uring]", None),
+            ("rw-s", "/dev/dri/card0", None),
+            ("rw-s", "/SYSV00000000 (deleted)", None),
+        ] {
+            let line = format!("7000-9000 {access} 00001000 00:1a 27     {path}");
+            let view = View::parse(line.as_bytes());
+            let kind = view.as_ref().map(|view| (view.object.is_memory, view.binds()));
+            assert_eq!(kind, expected, "{line}");
+            assert!(view.is_none_or(|view| (view.object.id, view.range) == (((0, 26), 27), 0x1000..0x3000)));
+        }
+    }
+
+    #[test]
+    fn damaged_lines_give_no_inverted_range() {
+        const BYTES: &[u8] = b"0f -:s/\xff";
+        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+        let mut below = |bound: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) as usize % bound
+        };
+        for _ in 0..10_000 {
+            let mut line = b"7000-9000 rw-s ffffffffffff1000 00:1a 27  /dev/shm/x (deleted)".to_vec();
+            for _ in 0..3 {
+                let at = below(line.len());
+                line[at] = BYTES[below(BYTES.len())];
+            }
+            line.truncate(below(2 * line.len()));
+            assert!(View::parse(&line).is_none_or(|view| view.range.start <= view.range.end));
+        }
+    }
+}

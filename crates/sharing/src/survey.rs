@@ -1,0 +1,137 @@
+//! Finds the processes that share memory with given ones, directly or through others.
+
+use std::collections::{HashMap, HashSet};
+
+use afield_link::sharing::ObjectId;
+
+use crate::procfs::{self, Object, OpenFile, View};
+
+/// A process on the surveyed machine.
+#[derive(Debug, Clone, Copy)]
+pub struct Process {
+    /// Its pid at home.
+    pub pid: u32,
+    /// Its id in the caller's `/proc`.
+    pub tid: i32,
+    /// False for afield's own processes, which hold descriptors for guests.
+    pub may_join: bool,
+}
+
+/// What one process has of shared objects.
+#[derive(Debug)]
+pub(crate) struct User {
+    pub(crate) process: Process,
+    pub(crate) views: Vec<View>,
+    pub(crate) files: Vec<OpenFile>,
+    pub(crate) is_member: bool,
+}
+
+impl User {
+    /// The objects that keep it with their other users.
+    fn ties(&self) -> impl Iterator<Item = &Object> {
+        let open = self
+            .files
+            .iter()
+            .filter(|file| file.is_on_device && file.object.is_ipc());
+        let mapped = self.views.iter().map(|view| &view.object);
+        mapped.chain(open.map(|file| &file.object))
+    }
+}
+
+/// A group and the objects that it shares. It is exact only if all members were stopped when it was taken.
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub(crate) users: Vec<User>,
+}
+
+impl Survey {
+    /// Finds the group of `seeds` among `all`.
+    pub fn take(all: &[Process], seeds: &[u32]) -> Self {
+        let user = |process: &Process| User {
+            process: *process,
+            views: procfs::views(process.tid),
+            files: Vec::new(),
+            is_member: seeds.contains(&process.pid),
+        };
+        let (first, others): (Vec<&Process>, Vec<&Process>) =
+            all.iter().partition(|process| seeds.contains(&process.pid));
+        let may_share = first.iter().any(|process| procfs::may_share(process.tid));
+        let mut users: Vec<User> = first.into_iter().map(user).collect();
+        let maps_any = |users: &[User]| users.iter().any(|user| user.is_member && !user.views.is_empty());
+        if !may_share && !maps_any(&users) {
+            return Self { users };
+        }
+        users.extend(others.into_iter().map(user));
+        let binding = users
+            .iter()
+            .flat_map(|user| &user.views)
+            .filter(|view| view.binds());
+        let objects: HashMap<ObjectId, Object> = binding
+            .map(|view| (view.object.id, view.object.clone()))
+            .collect();
+        for user in &mut users {
+            user.views.retain(|view| objects.contains_key(&view.object.id));
+        }
+        if may_share || maps_any(&users) {
+            let objects: Vec<&Object> = objects.values().collect();
+            for user in &mut users {
+                user.files = procfs::open_files(user.process.tid, &objects);
+            }
+        }
+        let mut survey = Self { users };
+        while survey.grow() {}
+        survey
+    }
+
+    /// Adds the users of the members' objects; false if there are no new ones.
+    fn grow(&mut self) -> bool {
+        let known: HashSet<ObjectId> = self.objects().iter().map(|object| object.id).collect();
+        let mut has_grown = false;
+        for user in &mut self.users {
+            if !user.is_member
+                && user.process.may_join
+                && user.ties().any(|object| known.contains(&object.id))
+            {
+                (user.is_member, has_grown) = (true, true);
+            }
+        }
+        has_grown
+    }
+
+    /// The pids of the group, including the seeds that were found.
+    pub fn members(&self) -> Vec<u32> {
+        let members = self.users.iter().filter(|user| user.is_member);
+        members.map(|user| user.process.pid).collect()
+    }
+
+    /// The objects that bind the group, each once.
+    pub fn objects(&self) -> Vec<&Object> {
+        let mut seen = HashSet::new();
+        let members = self.users.iter().filter(|user| user.is_member);
+        members
+            .flat_map(User::ties)
+            .filter(|object| seen.insert(object.id))
+            .collect()
+    }
+
+    /// The descriptors of an object in any process. A file of another device with the same directory and inode number may be among them.
+    pub fn open_files(&self, id: ObjectId) -> impl Iterator<Item = &OpenFile> {
+        let files = self.users.iter().flat_map(|user| &user.files);
+        files.filter(move |file| file.object.id == id)
+    }
+
+    /// A process that cannot join the group and uses its memory, which a move would split.
+    pub fn outsider(&self) -> Option<u32> {
+        let objects = self.objects();
+        let is_shared = |object: &Object| object.is_memory && objects.iter().any(|own| own.id == object.id);
+        let found = self
+            .users
+            .iter()
+            .find(|user| !user.is_member && user.ties().any(is_shared));
+        found.map(|user| user.process.pid)
+    }
+
+    pub(crate) fn user(&self, pid: u32) -> Option<&User> {
+        self.users.iter().find(|user| user.process.pid == pid)
+    }
+}
