@@ -63,6 +63,8 @@ pub struct Arena {
     relay: Option<Running>,
     /// As `AFIELD_LINK_GRACE_SECONDS`.
     grace: &'static str,
+    /// The values of `AFIELD_CPU_WITHOUT` at home and on the node.
+    masked_features: Option<(&'static str, &'static str)>,
     watch: Watch,
 }
 
@@ -85,6 +87,7 @@ impl Arena {
             node: None,
             more_nodes: Vec::new(),
             relay: None,
+            masked_features: None,
             grace: LINK_GRACE,
             watch,
         };
@@ -220,6 +223,11 @@ impl Arena {
             None => format!("{NODE_ADDRESS}:{NODE_PORT}"),
             Some(_) => format!("{}:{RELAY_PORT}", HOME_ADDRESSES[0]),
         }
+    }
+
+    /// Hides CPU features from the agent and the node that are started afterwards.
+    pub fn mask_cpu_features(&mut self, at_home: &'static str, on_node: &'static str) {
+        self.masked_features = Some((at_home, on_node));
     }
 
     /// Has sessions wait for so many seconds for a lost connection.
@@ -378,6 +386,10 @@ impl Arena {
             command.env("AFIELD_LOG", log);
         }
         command.env(MARKER, &self.base);
+        command.envs(
+            self.masked_features
+                .map(|(at_home, _)| ("AFIELD_CPU_WITHOUT", at_home)),
+        );
         command.envs(job.environment.iter().map(|(name, value)| (name, value)));
         command
     }
@@ -536,6 +548,10 @@ impl Arena {
     fn start_node_in(&mut self, namespaces: Vec<(i32, Arc<OwnedFd>)>, address: &str) {
         self.introduce(address);
         let mut job = self.afield_at_node(&["node", "--listen", address]);
+        job.environment.extend(
+            self.masked_features
+                .map(|(_, on_node)| ("AFIELD_CPU_WITHOUT".into(), on_node.into())),
+        );
         job.timeout = Duration::from_secs(3600);
         let surroundings = Surroundings {
             namespaces,

@@ -26,6 +26,7 @@ mod moving_faults;
 mod network_faults;
 mod nodes;
 mod orphans;
+mod other_cpus;
 mod outages;
 mod partitions;
 mod probes;

@@ -287,9 +287,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         movers: movers::Movers::default(),
         faults: cpu::Faults::default(),
     });
-    agent
-        .start_monitor()
-        .map_err(failed("the socket for locks, mail and names"))?;
+    agent.start_monitor().map_err(failed("thread"))?;
     let asked = agent.options.asked.clone();
     if agent.options.generosity != Generosity::NONE
         && let Err(error) = files::prefetch::recall(&asked)

@@ -430,9 +430,10 @@ pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
         return Err(NodeError::Version {
             node: name.to_owned(),
             theirs,
-            version: welcome.map_or_else(
+            // Only the first two fields are the same in all versions.
+            version: postcard::take_from_bytes::<(u32, &str)>(&frame.payload).map_or_else(
                 |_| String::new(),
-                |welcome| format!(" (afield {})", wire::presentable(&welcome.version)),
+                |((_, version), _)| format!(" (afield {})", wire::presentable(version)),
             ),
         });
     }

@@ -1,0 +1,186 @@
+//! Machines with different kernel builds and CPUs, imitated by a changed vDSO and masked feature lists.
+//!
+//! No instruction really fails on only one side here. An instruction that is invalid everywhere shows the
+//! same path: the process moves before it gets its `SIGILL`. `tests/machines/try` uses emulated CPUs.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place};
+
+/// `start [PREFIX...]` runs `other_machine` as `$p`, `ask WORD` prints its answer, and `stop` its exit status.
+const PRELUDE: &str = r#"
+exec 2>&1; PATH=$BIN:$PATH; mkfifo in out
+start() { "$@" other_machine < in > out & p=$!; exec 3> in 4< out; ask ready > /dev/null; }
+ask() { echo $1 >&3; read answer <&4; echo "$answer"; }
+stop() { exec 3>&- 4<&-; wait $p; echo "status $?"; }
+where() { afield ps | grep -q other_machine && echo "on the node" || echo "at home"; }
+move() { afield move $p "$@" > /dev/null; }
+# Runs a command below --spread, once the node takes programs.
+spread() {
+    AFIELD_GO=other_machine,awk,bash afield run --spread sh -c '
+        until awk "BEGIN { exit system(\"afield ps | grep -q awk\") }" < /dev/null; do :; done; "$@"; exit $?' sh "$@"
+}
+"#;
+
+/// Runs `script` with features masked at home and on the node, and compares its output.
+#[track_caller]
+fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, expected: &[&str]) {
+    let mode = Mode {
+        place: Place::Tcp,
+        user: true,
+    };
+    if !mode.is_wanted("other_cpus") {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.mask_cpu_features(home_lacks, node_lacks);
+    arena.start_node();
+    arena.install_program("other_machine");
+    let mut job = Job::new(Duration::from_secs(90));
+    job.arguments = vec!["sh".into(), "-c".into(), format!("{PRELUDE}{script}").into()];
+    job.environment.push(("BIN".into(), arena.bin().into()));
+    let outcome = arena.run(&job);
+    assert_eq!(outcome.output().lines().collect::<Vec<_>>(), expected);
+    outcome.expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn moves_between_kernel_builds_can_be_repeated() {
+    let script = "start; for round in 1 2 3; do for to in node embedded home; do ask vdso > /dev/null; move $to; done; ask maps; done | uniq | wc -l; stop";
+    check(("", ""), script, &["1", "status 0"]);
+}
+
+#[test]
+fn a_process_returns_from_a_richer_node() {
+    let script = "start; move node; where; move home; where; grep TracerPid /proc/$p/status; stop";
+    check(
+        ("sse4_2,aes", ""),
+        script,
+        &["on the node", "at home", "TracerPid:\t0", "status 0"],
+    );
+}
+
+#[test]
+fn a_missing_instruction_brings_a_guest_home() {
+    let script = "start afield run --on node; ask trap; where; ask fault; where; move node; where; ask fault; where; stop";
+    check(
+        ("", "cx16"),
+        script,
+        &[
+            "trap 1",
+            "on the node",
+            "fault 1",
+            "at home",
+            "on the node",
+            "fault 1",
+            "at home",
+            "status 0",
+        ],
+    );
+}
+
+#[test]
+fn an_equal_cpu_delivers_sigill() {
+    check(
+        ("", ""),
+        "start afield run --on node; ask fault; ask fault; where; stop",
+        &["fault 1", "fault 1", "on the node", "status 0"],
+    );
+}
+
+#[test]
+fn a_missing_instruction_at_home_returns_a_process_to_its_node() {
+    let script = "start afield run --on node; move home; kill -STOP $p; kill -CONT $p; ask trap; ask child; move node; move home; where; ask fault; where; stop";
+    check(
+        ("cx16", ""),
+        script,
+        &[
+            "trap 1",
+            "child 1",
+            "at home",
+            "fault 1",
+            "on the node",
+            "status 0",
+        ],
+    );
+}
+
+#[test]
+fn an_invalid_instruction_does_not_move_a_process_for_ever() {
+    check(
+        ("cx16", "popcnt"),
+        "start afield run --on node; ask fault; where; stop",
+        &["fault 1", "at home", "status 0"],
+    );
+}
+
+#[test]
+fn an_unsafe_move_is_refused_by_name_unless_forced() {
+    let script = "start; move node 2>&1 | grep -c 'lacks sse4_2; .*--force'; where; move node --force; where; move home; stop
+        afield nodes | grep -c \"^node *$(uname -r) .*--force: it lacks sse4_2\"; afield nodes --json | grep -o 'can_move[^,]*' | sort";
+    check(
+        ("", "sse4_2,cx16"),
+        script,
+        &[
+            "1",
+            "at home",
+            "on the node",
+            "status 0",
+            "1",
+            "can_move_home\": true",
+            "can_move_there\": false",
+        ],
+    );
+}
+
+#[test]
+fn a_portable_job_comes_home_from_a_richer_node() {
+    let script = "start afield run --on node; move home 2>&1 | grep -c 'lacks sse4_2; .*--portable'; stop
+        start afield run --on node --portable; move home; where; stop
+        levels() { afield run --on node $1 /lib64/ld-linux-x86-64.so.2 --help | grep -o 'x86-64-v2.*'; }; levels; levels --portable";
+    check(
+        ("sse4_2", ""),
+        script,
+        &[
+            "1",
+            "status 0",
+            "at home",
+            "status 0",
+            "x86-64-v2 (supported, searched)",
+            "x86-64-v2",
+        ],
+    );
+}
+
+#[test]
+fn spreading_remembers_a_missing_instruction() {
+    let script = "start spread; where; ask fault; where; stop; start spread; where; stop";
+    check(
+        ("", "cx16"),
+        script,
+        &[
+            "on the node",
+            "fault 1",
+            "at home",
+            "status 0",
+            "at home",
+            "status 0",
+        ],
+    );
+}
+
+#[test]
+fn native_options_are_spread_only_to_an_equal_cpu() {
+    let script = r#"echo -Ctarget-cpu=native > options; echo '$1 -mtune=native; exit' > wrapper
+        with() { spread $2 $1; }
+        for how in "with -march=native" "with @options" "spread bash wrapper"; do start $how; afield ps | grep -c 'other_machine [-@]'; stop; done"#;
+    check(("cx16", ""), script, &["0", "status 0"].repeat(3));
+    check(("", ""), script, &["1", "status 0"].repeat(3));
+}
+
+#[test]
+fn native_options_on_a_named_node_get_one_warning() {
+    let script = "afield run --on node sh -c '/bin/true -march=native; /bin/true -mtune=native' 2>&1 | grep -c 'refer to its CPU'";
+    check(("", "cx16"), script, &["1"]);
+}
