@@ -201,6 +201,15 @@ pub enum ToSupervisor {
     Returned(u32),
     /// The program of this process, or of a descendant, has hit an instruction that its node lacks.
     MissingInstruction(u32),
+    /// The program of this process, or of a descendant, has to come home to share memory or IPC objects.
+    Shares(u32),
+    /// A process on a node is about to exit, and its parent is at home.
+    Charge {
+        /// Pid and start time of the process, then of each ancestor.
+        lineage: Vec<(u32, u64)>,
+        /// Includes the children that it has reaped.
+        usage: Usage,
+    },
 }
 
 /// How a node is that can be used.

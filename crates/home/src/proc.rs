@@ -78,6 +78,27 @@ pub fn start_of(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
+/// Returns a variable of the environment with which a process was executed.
+pub fn variable(pid: u32, name: &str) -> Option<Vec<u8>> {
+    let environment = bytes(&format!("{pid}/environ")).ok()?;
+    let mut entries = environment.split(|byte| *byte == 0);
+    entries.find_map(|entry| Some(entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?.to_vec()))
+}
+
+/// Whether a process has more seccomp filters than this one, as the processes of a spread job do.
+pub fn has_added_filter(pid: u32) -> bool {
+    let count = |pid: u32| {
+        let status = read(&format!("{pid}/status")).ok()?;
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("Seccomp_filters:"))?
+            .trim()
+            .parse::<u32>()
+            .ok()
+    };
+    count(pid) > count(std::process::id())
+}
+
 /// Whether somebody has stopped a process: it does nothing until it is continued, and does not end either.
 pub fn is_stopped(pid: u32) -> bool {
     stat_field(pid, 3).is_some_and(|state| ["T", "t"].contains(&state.as_str()))

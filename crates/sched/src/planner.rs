@@ -261,6 +261,13 @@ impl Planner {
         }
     }
 
+    /// Starts later runs of a program at home, because it shares memory or IPC objects.
+    pub fn shares(&mut self, ticket: Ticket) {
+        if let Some(followed) = self.tickets.get(&ticket.0) {
+            self.profiles.learn_shares(&followed.program);
+        }
+    }
+
     /// A machine has reported its load.
     pub fn heard(&mut self, site: Site, load: Load, now: Duration) {
         let machine = self.machine(site);
@@ -488,7 +495,7 @@ impl Planner {
 
     fn choose(&mut self, program: &Program, estimate: &Estimate, now: Duration) -> (Site, Why) {
         let is_pinned = |names: &[String]| names.iter().any(|name| name == program.name());
-        if is_pinned(&self.pins.stay) {
+        if is_pinned(&self.pins.stay) || self.profiles.shares(program) {
             return (Site::Home, Why::Pinned);
         }
         let is_sent = is_pinned(&self.pins.go);

@@ -12,6 +12,9 @@ use crate::{CpuMatch, Program};
 /// its own, which leaves the file format unchanged.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
+/// The fact that a program shares memory or IPC objects. It holds for one subject, so not for every Python script.
+const SHARES: &str = "shares";
+
 /// First bytes of stored profiles; a change of the format changes the number.
 const FORMAT: &[u8] = b"afield programs 2\n";
 
@@ -221,11 +224,20 @@ impl Profiles {
 
     /// Records that programs with this name need all of home's CPU features.
     pub(crate) fn learn_missed_instruction(&mut self, program: &Program) {
+        self.learn_fact(program.fact_key(MISSED_INSTRUCTION));
+    }
+
+    pub(crate) fn shares(&self, program: &Program) -> bool {
+        self.by_key.contains_key(&program.subject_fact_key(SHARES))
+    }
+
+    pub(crate) fn learn_shares(&mut self, program: &Program) {
+        self.learn_fact(program.subject_fact_key(SHARES));
+    }
+
+    fn learn_fact(&mut self, key: u64) {
         self.changes += 1;
-        self.by_key
-            .entry(program.fact_key(MISSED_INSTRUCTION))
-            .or_default()
-            .used = self.changes;
+        self.by_key.entry(key).or_default().used = self.changes;
         self.shrink();
     }
 

@@ -83,6 +83,11 @@ impl Program {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
+    /// The key under which a fact about the runs with this subject is stored.
+    pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
+        Key(self.keys[0]).word(fact.as_bytes()).0
+    }
+
     /// The last part of its path.
     pub fn name(&self) -> &str {
         &self.name

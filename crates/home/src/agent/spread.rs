@@ -89,6 +89,19 @@ impl Supervisor {
         let _ = self.tell(&ToSupervisor::MissingInstruction(pid));
     }
 
+    /// Reports the usage that the ancestors of an exiting guest are to see.
+    pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
+        usage.add(children);
+        let pids = std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX);
+        let lineage = pids.map_while(|pid| Some((pid, proc::start_of(pid)?))).collect();
+        let _ = self.tell(&ToSupervisor::Charge { lineage, usage });
+    }
+
+    /// Reports that a program shares memory or IPC objects.
+    pub fn tell_shares(&self, pid: u32) {
+        let _ = self.tell(&ToSupervisor::Shares(pid));
+    }
+
     /// Tells it that a program has come home.
     pub fn tell_returned(&self, pid: u32) {
         let _ = self.tell(&ToSupervisor::Returned(pid));

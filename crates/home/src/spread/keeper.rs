@@ -1,12 +1,13 @@
 //! Serves the filter when the supervisor has ended: a process that stays behind, as a compiler's server, could execute nothing otherwise.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use super::sys;
+use super::{lending, sys};
+use crate::runtime::RuntimeDir;
 use crate::sys::process::{self, Forked};
 
 /// The process that waits for the supervisor's end, which would be noticed by nobody if that is killed.
@@ -14,8 +15,8 @@ use crate::sys::process::{self, Forked};
 pub struct Keeper(u32);
 
 impl Keeper {
-    /// Starts it. The caller has one thread.
-    pub fn start(listener: BorrowedFd<'_>) -> io::Result<Self> {
+    /// Starts it. The caller has one thread. With a runtime directory it [lends](lending) the listener to later jobs.
+    pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
         let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
         let supervisor = pidfd_open(supervisor, PidfdFlags::empty())?;
         match process::fork().map_err(io::Error::from_raw_os_error)? {
@@ -28,7 +29,9 @@ impl Keeper {
                 let mut own = [listener.as_raw_fd(), supervisor.as_raw_fd()];
                 own.sort_unstable();
                 process::close_all_but(&own);
-                keep(listener, &supervisor);
+                // Without the socket, programs below this filter run at home.
+                let offer = runtime.and_then(|runtime| lending::offer(runtime).ok());
+                keep(listener, supervisor, offer.as_ref());
                 process::exit(0)
             }
         }
@@ -51,21 +54,25 @@ fn is_unused(listener: BorrowedFd<'_>) -> bool {
     poll(&mut polls, Some(&now)).is_ok() && polls[0].revents().contains(PollFlags::HUP)
 }
 
-fn keep(listener: BorrowedFd<'_>, supervisor: &OwnedFd) {
-    let _ = poll(
-        &mut [PollFd::from_borrowed_fd(supervisor.as_fd(), PollFlags::IN)],
-        None,
-    );
+fn keep(listener: BorrowedFd<'_>, supervisor: OwnedFd, offer: Option<&OwnedFd>) {
+    // Becomes readable when the supervisor that serves the filter has exited.
+    let mut supervisor = Some(supervisor);
     loop {
-        let mut polls = [PollFd::from_borrowed_fd(listener, PollFlags::IN)];
-        let waited = poll(&mut polls, None);
-        if polls[0]
-            .revents()
-            .intersects(PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL)
-        {
+        if let Some(supervisor) = supervisor.take() {
+            let _ = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&supervisor, PollFlags::IN)], None));
+        }
+        let mut polls = vec![PollFd::from_borrowed_fd(listener, PollFlags::IN)];
+        polls.extend(offer.map(|offer| PollFd::new(offer, PollFlags::IN)));
+        if poll(&mut polls, None).is_err() {
+            continue;
+        }
+        let events = polls[0].revents();
+        if events.intersects(PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL) {
             return;
         }
-        if waited.is_ok()
+        supervisor = offer.and_then(|offer| lending::lend(offer, listener));
+        if supervisor.is_none()
+            && events.contains(PollFlags::IN)
             && let Ok(call) = sys::receive(listener)
         {
             sys::let_go(listener, call.id);

@@ -1,6 +1,6 @@
 //! `afield run --spread`: a job runs at home, and each program that it executes goes where there is room.
 //!
-//! The *supervisor* is the parent of the job's first process. A seccomp filter tells it of each `execve` below, and of nothing else; all else is native.
+//! The *supervisor* is the parent of the job's first process. A seccomp filter tells it of each `execve` below, and of calls that read resource usage ([`accounting`]); all else is native.
 //! A program that is to compute on a node is executed here first, as ever: so a parent in `vfork` goes on, and whatever fails does so
 //! natively. With its first instruction it executes this program instead ([`redirect`]), which takes it to the node ([`order`]). Pid, parent, descriptors and
 //! environment stay as they are. Whatever stays at home is never traced.
@@ -9,15 +9,18 @@
 //! answers when the supervisor has ended, or was killed. It is not the agent: that may be stopped. An agent that was started below the filter would have
 //! it with all its guests, so the supervisor starts one first.
 
+mod accounting;
 mod agent;
 mod balance;
 mod caller;
 mod keeper;
+mod lending;
 pub mod order;
 mod placing;
 mod programs;
 mod redirect;
 pub mod returned;
+mod servers;
 mod signals;
 mod supervisor;
 mod sys;

@@ -133,6 +133,11 @@ impl Placing {
         self.planner.missed_instruction(ticket);
     }
 
+    /// Records that a program shares memory or IPC objects.
+    pub fn shares(&mut self, ticket: Ticket) {
+        self.planner.shares(ticket);
+    }
+
     /// A node did not take a program.
     pub fn refused(&mut self, index: usize) {
         let now = self.began.elapsed();

@@ -14,15 +14,18 @@ use afield_sched::{Program, Ticket};
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use super::accounting::Accounting;
 use super::agent::Connection;
 use super::balance::Balance;
 use super::caller::{self, Surroundings};
 use super::keeper::Keeper;
+use super::lending::Loan;
 use super::order::{Order, WORD};
 use super::placing::Placing;
 use super::programs::Programs;
 use super::redirect::{self, Undo};
 use super::returned::Returning;
+use super::servers::Tool;
 use super::signals::{Signal, Signals};
 use super::sys::{self, Notification, Waited};
 use super::{BegunHere, Spread};
@@ -49,6 +52,8 @@ const AGENT: u64 = 2 << 32;
 pub(super) const MOVE: u64 = 3 << 32;
 /// A process has come home.
 const RETURNED: u64 = 4 << 32;
+/// The keeper of an earlier job has answered.
+const LOAN: u64 = 5 << 32;
 
 /// The processes whose programs a supervisor places.
 #[derive(Debug)]
@@ -65,7 +70,7 @@ pub enum Supervised {
 #[derive(Debug)]
 struct Listener {
     file: OwnedFd,
-    /// None if it could not be started.
+    /// None if it could not be started, or if the listener is borrowed.
     keeper: Option<Keeper>,
 }
 
@@ -121,6 +126,10 @@ pub struct Supervisor {
     pub(super) returning: Option<Returning>,
     /// The listeners of all filters that processes still have.
     listeners: Vec<Listener>,
+    loans: Vec<Loan>,
+    accounting: Accounting,
+    /// Build tools whose servers have been checked.
+    checked_tools: Vec<&'static str>,
     pass: u64,
     epoll: OwnedFd,
     signals: Signals,
@@ -189,6 +198,9 @@ impl Supervisor {
             child_stays,
             returning,
             listeners: Vec::new(),
+            loans: Vec::new(),
+            accounting: Accounting::default(),
+            checked_tools: Vec::new(),
             pass,
             signals,
             agent: None,
@@ -207,6 +219,13 @@ impl Supervisor {
             spread,
             epoll,
         };
+        // Before this job's own keeper exists.
+        if supervisor.shares_servers() {
+            for loan in Loan::request_all(&supervisor.spread.runtime) {
+                supervisor.wait_for(&loan.connection, LOAN)?;
+                supervisor.loans.push(loan);
+            }
+        }
         if let Some(listener) = listener {
             supervisor.listen_to(listener);
         }
@@ -231,9 +250,29 @@ impl Supervisor {
     /// Hears of each program that is about to be executed below one more filter.
     pub(super) fn listen_to(&mut self, file: OwnedFd) {
         // Without a keeper only those processes suffer that go on after the supervisor.
-        let keeper = Keeper::start(file.as_fd()).ok();
+        let keeper = Keeper::start(
+            file.as_fd(),
+            self.shares_servers().then_some(&self.spread.runtime),
+        )
+        .ok();
         sys::wake_near_caller(file.as_fd());
         self.listeners.push(Listener { file, keeper });
+    }
+
+    /// Whether the job takes over the build servers of earlier jobs: only `run --spread` does.
+    fn shares_servers(&self) -> bool {
+        self.child_stays && self.spread.begun_here.is_none()
+    }
+
+    fn take_loans(&mut self) {
+        self.loans.retain_mut(|loan| {
+            let Ok(received) = loan.receive() else {
+                return false;
+            };
+            self.listeners
+                .extend(received.map(|file| Listener { file, keeper: None }));
+            true
+        });
     }
 
     pub(super) fn wait_for(&self, file: impl AsFd, what: u64) -> io::Result<()> {
@@ -259,6 +298,7 @@ impl Supervisor {
         let mut keep: Vec<i32> = own.flatten().map(|file| file.as_raw_fd()).collect();
         keep.extend(self.signals.descriptors());
         keep.push(self.running.descriptor());
+        keep.extend(self.loans.iter().map(|loan| loan.connection.as_raw_fd()));
         keep.extend([0, 1, 2]);
         keep.sort_unstable();
         process::close_all_but(&keep);
@@ -370,6 +410,7 @@ impl Supervisor {
                 AGENT => self.hear_agent(),
                 MOVE => self.hear_of_move(),
                 RETURNED => self.take_returned(),
+                LOAN => self.take_loans(),
                 pid => drop(self.finish(pid as u32)),
             }
         }
@@ -384,9 +425,23 @@ impl Supervisor {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINTR)) => return Ok(()),
             Err(error) => return Err(error),
         };
-        self.consider(&call);
+        match i64::from(call.call) {
+            libc::SYS_execve | libc::SYS_execveat => self.consider(&call),
+            _ => self.account(&call),
+        }
         sys::let_go(self.listeners[listener].file.as_fd(), call.id);
         Ok(())
+    }
+
+    /// Handles a call that reads the resource usage of children.
+    fn account(&mut self, call: &Notification) {
+        // Deputies do their own accounting.
+        if std::fs::metadata(format!("/proc/{}/exe", call.thread))
+            .is_ok_and(|file| !self.surroundings.is_own_program(&file))
+        {
+            self.hear_agent();
+            self.accounting.intercept(call);
+        }
     }
 
     fn consider(&mut self, call: &Notification) {
@@ -451,8 +506,16 @@ impl Supervisor {
         thread: u32,
     ) -> (Ticket, Option<usize>) {
         self.placing.look_at_home(|| self.running.computing_here());
+        let tool = Tool::of_client(program.name()).filter(|_| self.shares_servers());
+        if let Some(tool) = tool.filter(|tool| !self.checked_tools.contains(&tool.name)) {
+            self.checked_tools.push(tool.name);
+            if let Some(advice) = tool.advice() {
+                self.say(&advice);
+            }
+        }
         let (ticket, node) = self.placing.place(program);
-        let stays = self.child_stays && Some(process) == self.child;
+        // A client on a node would start its server there.
+        let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
         if stays && node.is_some() {
             self.placing.stayed(ticket);
         }
@@ -621,6 +684,11 @@ impl Supervisor {
             }
             if self.traced.contains_key(&pid) {
                 self.stopped(pid, status);
+            } else if self.accounting.traces(pid) {
+                // The agent reports usage before it lets the deputy exit.
+                self.hear_agent();
+                // If the caller has been killed, its exit follows.
+                let _ = self.accounting.stopped(pid, status);
             } else if status >> 16 != 0 {
                 let _ = sys::detach(pid, 0);
             } else if Some(pid) == self.child {
@@ -632,6 +700,7 @@ impl Supervisor {
             return None;
         }
         self.traced.remove(&pid);
+        self.accounting.forget(pid);
         (Some(pid) == self.child).then_some(status)
     }
 
@@ -800,6 +869,12 @@ impl Supervisor {
                 Ok(Some(ToSupervisor::MissingInstruction(process))) => {
                     if let Some(running) = self.running.get(process) {
                         self.placing.missed_instruction(running.ticket);
+                    }
+                }
+                Ok(Some(ToSupervisor::Charge { lineage, usage })) => self.accounting.charge(&lineage, &usage),
+                Ok(Some(ToSupervisor::Shares(process))) => {
+                    if let Some(running) = self.running.get(process) {
+                        self.placing.shares(running.ticket);
                     }
                 }
                 Ok(Some(ToSupervisor::Used(used))) => {

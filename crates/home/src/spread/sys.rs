@@ -48,8 +48,8 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 }
 
 /// The filter by which `execve` and `execveat` come out, except for an `execve` whose fourth argument, which the call does not
-/// have, is `pass`. Other architectures' calls are theirs.
-fn filter(pass: u64) -> [SockFilter; 11] {
+/// have, is `pass`; also `getrusage(RUSAGE_CHILDREN)`, and `wait4` with a usage argument. Other architectures' calls are theirs.
+fn filter(pass: u64) -> [SockFilter; 19] {
     let instruction = |code: u32, jt, jf, k| SockFilter {
         code: code as u16,
         jt,
@@ -62,9 +62,17 @@ fn filter(pass: u64) -> [SockFilter; 11] {
     let fourth = offset_of!(libc::seccomp_data, args) + 3 * 8;
     [
         load(offset_of!(libc::seccomp_data, arch)),
-        equal(AUDIT_ARCH, 0, 7),
+        equal(AUDIT_ARCH, 0, 15),
         load(offset_of!(libc::seccomp_data, nr)),
-        equal(nr::EXECVEAT, 6, 0),
+        equal(nr::EXECVEAT, 14, 0),
+        equal(nr::GETRUSAGE, 0, 2),
+        load(offset_of!(libc::seccomp_data, args)),
+        equal(libc::RUSAGE_CHILDREN as u32, 11, 10),
+        equal(nr::WAIT4, 0, 4),
+        load(fourth),
+        equal(0, 0, 8),
+        load(fourth + 4),
+        equal(0, 5, 6),
         equal(nr::EXECVE, 0, 4),
         load(fourth),
         equal(pass as u32, 0, 3),
@@ -219,7 +227,12 @@ fn ptrace(request: libc::c_uint, thread: u32, address: usize, data: usize) -> io
 
 /// Traces a thread until its next program: it stops when it has executed one.
 pub fn seize(thread: u32) -> io::Result<()> {
-    ptrace(libc::PTRACE_SEIZE, thread, 0, libc::PTRACE_O_TRACEEXEC as usize)
+    ptrace(
+        libc::PTRACE_SEIZE,
+        thread,
+        0,
+        (libc::PTRACE_O_TRACEEXEC | libc::PTRACE_O_TRACESYSGOOD) as usize,
+    )
 }
 
 /// Has a traced thread stop soon.
@@ -230,6 +243,11 @@ pub fn interrupt(thread: u32) -> io::Result<()> {
 /// Lets a stopped thread run, with this signal if it is not 0.
 pub fn resume(thread: u32, signal: i32) -> io::Result<()> {
     ptrace(libc::PTRACE_CONT, thread, 0, signal as usize)
+}
+
+/// Resumes a stopped thread until it enters or leaves a system call.
+pub fn resume_until_call(thread: u32) -> io::Result<()> {
+    ptrace(libc::PTRACE_SYSCALL, thread, 0, 0)
 }
 
 /// Leaves a traced thread in a group stop, until that ends.
