@@ -62,8 +62,10 @@ impl Door {
                     // A file system in user space has no such thing.
                     _ => (libc::O_ASYNC, Then::Answer),
                 };
-                let flags = descriptor.flags & !(flag as u64);
+                let handles = &self.doors.mount.files.handles;
+                let flags = (descriptor.flags | u64::from(handles.home_flags(handle))) & !(flag as u64);
                 let flags = if on == [0; 4] { flags } else { flags | flag as u64 };
+                handles.set_flags(handle, flags as u32, flag as u32);
                 (
                     HandleOp::SetFlags,
                     (arguments[0] as i64, flags, 0),

@@ -1,5 +1,7 @@
 //! Calls on home's objects that the node's kernel would answer wrongly: to it they are files of a FUSE file system, whatever they are.
 
+use std::sync::Arc;
+
 use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS};
 use afield_link::wire::HandleOp;
 
@@ -7,9 +9,11 @@ use super::control::{self, SIOCGIFCONF};
 use super::descriptors::{has_room, look_up};
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
-use crate::forwarded::Then;
+use crate::Doors;
+use crate::forwarded::{Call, Reply, Then};
 use crate::fs::mapped;
 use crate::sys::memory;
+use crate::sys::seccomp::Answer;
 
 /// Whether a descriptor was opened with `O_PATH`: to most calls it is none.
 fn is_path(tid: i32, number: u32) -> bool {
@@ -85,7 +89,34 @@ impl Door {
         {
             return self.return_connection(call.notification, call.who(), handle);
         }
-        Ok(EXECUTE)
+        let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
+        match self.home_handle(tid, number as u32) {
+            Some(handle) if writes => self.map_unless_sealed(call, handle),
+            _ => Ok(EXECUTE),
+        }
+    }
+
+    /// A writable shared mapping of a home object, whose seals only home's kernel knows.
+    fn map_unless_sealed(&mut self, call: &Notified, handle: u64) -> Result<Verdict, i32> {
+        let decide = |doors: &Arc<Doors>, mut call: Call, reply: Reply| {
+            let seals = reply.result.max(0) as i32;
+            let is_sealed = seals & (libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE) != 0;
+            let result = if is_sealed { -i64::from(libc::EPERM) } else { 0 };
+            call.then = Then::Execute;
+            crate::calls::settle(doors, call, &Reply { result, ..reply });
+        };
+        let (query, then) = (
+            (0, libc::F_GET_SEALS as u64, 0),
+            (Then::Continue(Box::new(decide)), vec![]),
+        );
+        self.operate(
+            call.notification,
+            call.who(),
+            HandleOp::Control,
+            handle,
+            query,
+            then,
+        )
     }
 
     /// `fcntl` that duplicates a descriptor, sets its object's flags, or is about who gets its signals.
@@ -96,7 +127,23 @@ impl Door {
             return Ok(EXECUTE);
         }
         match self.home_handle(call.tid, number as u32) {
+            Some(handle) if command as i32 == libc::F_GETFL => {
+                let at_home = u64::from(self.doors.mount.files.handles.home_flags(handle));
+                if at_home == 0 {
+                    return Ok(EXECUTE);
+                }
+                let here = look_up(call.tid, number as u32).ok_or(libc::EBADF)?.flags;
+                Ok(Verdict::Answer(Answer::Result(
+                    (here & !(libc::O_CLOEXEC as u64) | at_home) as i64,
+                )))
+            }
             Some(handle) if command as i32 == libc::F_SETFL => {
+                let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
+                self.doors
+                    .mount
+                    .files
+                    .handles
+                    .set_flags(handle, flags as u32, settable);
                 let change = (number as i64, flags, 0);
                 let then = (Then::Execute, vec![]);
                 self.operate(

@@ -4,6 +4,9 @@ use std::fs;
 use std::mem::MaybeUninit;
 use std::time::{Duration, Instant};
 
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
 /// Name of the hidden directory in the world's root that holds home objects. Only init can look it up.
 pub const HIDDEN_DIRECTORY: &str = ".afield";
 
@@ -79,6 +82,14 @@ pub fn has_node(tid: i32, node: u64) -> bool {
             .and_then(|text| parse(&text))
             .is_some_and(|descriptor| descriptor.inode == node)
     })
+}
+
+/// Whether a descriptor refers to a directory. This sends no FUSE request: a process outside the sandbox gets `EACCES` for a
+/// directory in it, and `ENOTDIR` for any other file.
+pub fn is_directory(tid: i32, number: u32) -> bool {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let opened = rustix::fs::open(format!("/proc/{tid}/fd/{number}/."), flags, Mode::empty());
+    matches!(opened, Ok(_) | Err(Errno::ACCESS))
 }
 
 /// True if the process may have one more descriptor.

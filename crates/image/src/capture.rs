@@ -381,6 +381,7 @@ fn ask(
         files: Vec::new(),
         executable: 0,
         present: None,
+        bindings: Vec::new(),
         memory,
         vdso: Vec::new(),
         dispositions,

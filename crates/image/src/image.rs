@@ -76,6 +76,8 @@ pub struct Image {
     pub barriers: u32,
     /// `PR_GET_DUMPABLE`
     pub dumpable: bool,
+    /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture`] adds it.
+    pub bindings: Vec<crate::Binding>,
     /// Its threads, the first one first.
     pub threads: Vec<Thread>,
 }

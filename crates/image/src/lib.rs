@@ -44,7 +44,7 @@ pub use memory_file::open_memory_file;
 pub use origin::Origin;
 pub use pages::Pages;
 pub use replace::{Holder, Program, replace};
-pub use restore::{Filler, Restore, SCRATCH_BYTES, SKELETON};
+pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON};
 pub use sys::memory::Span;
 pub use tracking::Tracking;
 pub use waits::Sleepers;

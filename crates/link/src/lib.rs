@@ -39,6 +39,7 @@ pub mod machine;
 pub mod making;
 pub mod message;
 pub mod moving;
+pub mod open_files;
 pub mod packets;
 pub mod piggyback;
 pub mod post_op;

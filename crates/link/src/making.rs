@@ -5,16 +5,18 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::EventfdFlags;
 use rustix::fs::{MemfdFlags, OFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType};
-use rustix::pipe::PipeFlags;
+use rustix::pipe::{PipeFlags, SpliceFlags};
 use rustix::time::{ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
-use crate::promotion::{self, Kind, Making, NAME_BYTES_MAX, Pair, SHUT_READING, SHUT_WRITING, Timer};
+use crate::promotion::{
+    self, CONTENTS_BYTES_MAX, Kind, Making, NAME_BYTES_MAX, Pair, SHUT_READING, SHUT_WRITING, Timer,
+};
 use crate::sys::{self, options};
 use crate::wire::{self, WireError};
 
@@ -68,6 +70,16 @@ pub fn set_flags(file: &OwnedFd, flags: u32) -> Result<(), Errno> {
     rustix::fs::fcntl_setfl(file, OFlags::from_bits_retain(flags) & SETTABLE)
 }
 
+/// Gives a reopened file the flags that only affect caching and access times, where the file system permits them.
+pub fn set_hints(file: &OwnedFd, flags: u32) {
+    if flags & (libc::O_DIRECT | libc::O_NOATIME) as u32 != 0 {
+        let _ = rustix::fs::fcntl_setfl(
+            file,
+            OFlags::from_bits_retain(flags) & (SETTABLE | OFlags::NOATIME),
+        );
+    }
+}
+
 fn pipe(making: &Making, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<Made, Errno> {
     if wanted == [false; 2] {
         return Err(Errno::INVAL);
@@ -90,6 +102,57 @@ fn pipe(making: &Making, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<Made, Er
     set_flags(&read, read_flags)?;
     set_flags(&write, write_flags)?;
     Ok([wanted[0].then_some(read), wanted[1].then_some(write)])
+}
+
+/// What is in a pipe: in one piece, or if it keeps what was written apart (`O_DIRECT`), as that was written.
+#[derive(Debug, Default)]
+pub struct InPipe {
+    pub capacity: usize,
+    pub pieces: Vec<Vec<u8>>,
+}
+
+/// Most bytes that are kept apart as one packet.
+const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
+
+/// Looks into a pipe by the end that is read.
+///
+/// # Errors
+/// `ENOBUFS` if it holds too much, `EILSEQ` if it holds both bytes and packets.
+pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Errno> {
+    let capacity = rustix::pipe::fcntl_getpipe_size(end)?;
+    let waiting = rustix::io::ioctl_fionread(end)? as usize;
+    let mut pieces = Vec::new();
+    if waiting > CONTENTS_BYTES_MAX {
+        return Err(Errno::NOBUFS);
+    }
+    if waiting == 0 {
+        return Ok(InPipe { capacity, pieces });
+    }
+    let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+    rustix::pipe::fcntl_setpipe_size(&to, capacity)?;
+    let copied = rustix::pipe::tee(end, &to, waiting, SpliceFlags::NONBLOCK)?;
+    if copied != waiting {
+        return Err(Errno::NOBUFS);
+    }
+    drop(to);
+    let mut left = waiting;
+    while left > 0 {
+        let mut piece = vec![0; left];
+        let count = rustix::io::read(&from, &mut piece[..])?;
+        piece.truncate(count);
+        // A read ends where a packet does. Bytes and packets, one behind the other, could not be told apart.
+        let whole = if packets {
+            count <= PACKET_BYTES_MAX
+        } else {
+            count == left
+        };
+        if count == 0 || !whole {
+            return Err(Errno::ILSEQ);
+        }
+        left -= count;
+        pieces.push(piece);
+    }
+    Ok(InPipe { capacity, pieces })
 }
 
 fn counter(making: &Making) -> Result<Made, Errno> {
@@ -128,7 +191,9 @@ fn timer(making: &Making, timer: &Timer) -> Result<Made, Errno> {
             it_value: timespec(first),
             it_interval: timespec(timer.interval_ns),
         };
-        rustix::time::timerfd_settime(&file, TimerfdTimerFlags::ABSTIME, &setting)?;
+        let mut flags = TimerfdTimerFlags::ABSTIME;
+        flags.set(TimerfdTimerFlags::CANCEL_ON_SET, timer.cancel_on_set);
+        rustix::time::timerfd_settime(&file, flags, &setting)?;
     }
     set_flags(&file, making.flags[0].get())?;
     Ok([Some(file), None])

@@ -98,6 +98,8 @@ pub struct Timer {
     pub next_ns: u64,
     /// Nanoseconds from then on; 0: that is the last time.
     pub interval_ns: u64,
+    /// `TFD_TIMER_CANCEL_ON_SET`
+    pub cancel_on_set: bool,
 }
 
 /// Nothing more can be received.

@@ -12,7 +12,9 @@ use std::ptr::NonNull;
 
 use rustix::fs::{MemfdFlags, SealFlags};
 
+pub mod compare;
 pub mod options;
+pub mod owner;
 
 /// Has the C library keep the memory of large frames for the next ones: to give each back to the kernel at once, and to have the
 /// kernel clear its pages again, costs as much as its encryption. For processes that need not be small.

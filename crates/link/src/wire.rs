@@ -172,6 +172,8 @@ pub enum Inherited {
         flags: u32,
         watched: Vec<(u32, u32, u64)>,
     },
+    /// The root of the target's own `/proc`. The restored process replaces it by one of its files there, as its image says.
+    Proc,
     /// The channel over which a process that a node has made ahead of its guest gets what that has open. Home never says so.
     Channel,
     /// Shared memory of a process that is moved.

@@ -281,20 +281,34 @@ impl Spawner {
 
 /// Takes note of the home objects that a guest has from the start. Gives the numbers of those whose offset is home's.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
+    // The supervisor does not see the `epoll_ctl` calls that restore these registrations.
+    let mut edges = HashSet::new();
+    for descriptor in descriptors {
+        if let Inherited::Watches { watched, .. } = &descriptor.object {
+            let triggered = watched
+                .iter()
+                .filter(|(_, events, _)| events & libc::EPOLLET as u32 != 0);
+            edges.extend(triggered.map(|(number, ..)| *number));
+        }
+    }
     let mut seekable = Vec::new();
     for descriptor in descriptors {
         if let Inherited::Handle {
             handle,
+            flags,
             stream,
             offset,
             size,
             terminal,
             device,
-            ..
         } = descriptor.object
         {
             handles.add(handle, stream, offset);
             handles.set_size(handle, size);
+            handles.set_flags(handle, flags, !0);
+            if edges.contains(&descriptor.number) {
+                handles.want_edges(handle);
+            }
             if terminal {
                 handles.mark_terminal(handle);
             } else if !device {

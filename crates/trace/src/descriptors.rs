@@ -7,6 +7,8 @@ use std::io;
 
 use afield_abi::syscalls::TRACERS_FILTER;
 use afield_abi::{filter, siginfo};
+use afield_image::{Restore, SCRATCH_BYTES};
+use afield_link::open_files::links;
 use tracing::debug;
 
 use super::siginfo::SignalInfos;
@@ -84,6 +86,36 @@ impl Tracer {
                 self.go_on(tid, Resume::Run(0));
             }
         }
+    }
+
+    /// Installs the filter in a guest that arrives with a signalfd, before it has further threads.
+    pub(super) fn restore_read_filter(&mut self, pid: u32, restore: &mut Restore) -> io::Result<()> {
+        let leader = self.mount.guests.leader_of(pid).ok_or(io::ErrorKind::NotFound)?;
+        if !links(leader)?
+            .iter()
+            .any(|(_, link)| link == b"anon_inode:[signalfd]")
+        {
+            return Ok(());
+        }
+        let on_scratch = Registers {
+            rsp: restore.scratch() + SCRATCH_BYTES,
+            ..ptrace::registers(leader)?
+        };
+        let call = filter_call(leader, &on_scratch, &READS.map(|number| number as u32))?;
+        let install = || {
+            restore.call(
+                libc::SYS_seccomp as u64,
+                [call.rdi, call.rsi, call.rdx, 0, 0, call.r9],
+            )
+        };
+        let result = self.mount.guests.inject(pid, install).map_err(io::Error::other)?;
+        if result != 0 {
+            return Err(io::Error::from_raw_os_error(-result as i32));
+        }
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.reads_stop = true;
+        }
+        Ok(())
     }
 
     /// The filter has been installed, as far as the process has let it: now for the call that was to be made.

@@ -3,8 +3,7 @@
 //! It does ask about device control of a directory. So the call is made one for its duration ([`FLOCK_DIRECTORY`]).
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
+use afield_guests::descriptors::is_directory;
 use tracing::debug;
 
 use super::{Resume, Tracer, Within};
@@ -52,12 +51,4 @@ impl Tracer {
             debug!("registers of {tid}: {error}");
         }
     }
-}
-
-/// Whether a descriptor is a directory's. The kernel tells without asking the file door: who is not in the world may not search a directory of
-/// it, but anything else is none in the first place.
-fn is_directory(tid: i32, number: u32) -> bool {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let opened = rustix::fs::open(format!("/proc/{tid}/fd/{number}/."), flags, Mode::empty());
-    matches!(opened, Ok(_) | Err(Errno::ACCESS))
 }

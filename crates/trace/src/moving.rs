@@ -49,9 +49,6 @@ impl Tracer {
         if process.held {
             return never("it is stopped (SIGSTOP): continue it first");
         }
-        if process.reads_stop {
-            return never("it has a signal descriptor (signalfd)");
-        }
         let is_attached = |tid: &i32| {
             self.threads
                 .get(tid)
@@ -192,7 +189,9 @@ impl Tracer {
     }
 
     /// Makes its threads.
-    pub fn finish_restore(&mut self, pid: u32, restore: Restore) -> Result<(), String> {
+    pub fn finish_restore(&mut self, pid: u32, mut restore: Restore) -> Result<(), String> {
+        self.restore_read_filter(pid, &mut restore)
+            .map_err(|error| format!("installing the filter for its signalfd: {error}"))?;
         let threads = self.mount.guests.inject(pid, || restore.finish());
         let threads = threads.map_err(|refusal| refusal.to_string())?;
         for ThreadId { outer, .. } in threads {

@@ -92,7 +92,12 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::FileControl)
         .interrupted(Restart)
         .rules(&[
-            rule(1, Equal(libc::F_SETFL as u32), Event(Notify), "cmd is F_SETFL"),
+            rule(
+                1,
+                Any(&[libc::F_GETFL as u32, libc::F_SETFL as u32]),
+                Event(Notify),
+                "cmd is F_GETFL or F_SETFL",
+            ),
             rule(
                 1,
                 Any(&[libc::F_DUPFD as u32, libc::F_DUPFD_CLOEXEC as u32]),

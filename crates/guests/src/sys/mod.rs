@@ -1,7 +1,6 @@
 //! The node's dealings with its kernel that no library wraps: one file per facility, everything unsafe is here.
 
 pub mod clone;
-pub mod compare;
 pub mod credentials;
 pub mod inodes;
 pub mod memory;
@@ -15,6 +14,8 @@ pub mod signals;
 pub mod sockets;
 
 use std::io;
+
+pub use afield_link::sys::compare;
 
 /// Turns the kernel's convention (-1 and errno, through the C library) into a result.
 pub(crate) fn check(result: libc::c_long) -> io::Result<libc::c_long> {

@@ -9,23 +9,6 @@ use rustix::net::{
     SendFlags,
 };
 
-/// Who gets the signals of an open file (`F_SETOWN`), as a process or thread of the caller's pid namespace; 0: nobody.
-///
-/// # Errors
-/// It is a process group.
-pub fn owner_of(file: BorrowedFd<'_>) -> io::Result<i32> {
-    const F_GETOWN_EX: i32 = 16;
-    const F_OWNER_PGRP: i32 = 2;
-    let mut owner = [0i32; 2];
-    // SAFETY: the command writes a structure of two `int`s.
-    let result = unsafe { libc::fcntl(file.as_raw_fd(), F_GETOWN_EX, owner.as_mut_ptr()) };
-    match (result, owner) {
-        (0, [F_OWNER_PGRP, owner]) if owner > 0 => Err(io::ErrorKind::Unsupported.into()),
-        (0, [_, owner]) => Ok(owner),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
 /// Sends bytes with one descriptor.
 pub fn send_with(socket: &UnixStream, bytes: &[u8], descriptor: BorrowedFd<'_>) -> io::Result<()> {
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

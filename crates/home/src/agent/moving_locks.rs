@@ -3,7 +3,8 @@
 //! Record locks belong to processes: the deputy has them, and it stays. A lock of an open file is the file service's, and each session has its own: such a file becomes home's object before its
 //! guest leaves, with the lock (`give_locked` of the file service).
 
-use afield_link::moving::MovedGuest;
+use afield_abi::state::descriptors::DIRECTORY_LOCK;
+use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::Inherited;
 
 use super::lock;
@@ -12,23 +13,25 @@ use crate::messages::ToDeputy;
 
 impl Passage {
     /// Locks of open files have become the deputy's with these, as far as that is possible: not those of directories.
-    pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), String> {
+    pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-        let has = |inode: u64| {
-            let files = guest.spawn.descriptors.iter();
-            files.into_iter().any(
-                |descriptor| matches!(descriptor.object, Inherited::File { inode: own, .. } if own == inode),
-            )
+        let is_file_services = |lock: &Lock<'_>| {
+            lock.kind == "OFDLCK" || lock.kind == "FLOCK" && lock.pid == i64::from(std::process::id())
         };
-        for lock in locks.lines().filter_map(Lock::read) {
-            let is_its = match lock.kind {
-                // The file service's.
-                "FLOCK" => lock.pid == i64::from(std::process::id()) && has(lock.inode),
-                "OFDLCK" => has(lock.inode),
-                _ => false,
-            };
-            if is_its {
-                return Err("it has locked a directory, or shares a file that is locked".to_owned());
+        let locks: Vec<_> = locks
+            .lines()
+            .filter_map(Lock::read)
+            .filter(is_file_services)
+            .collect();
+        for descriptor in &guest.spawn.descriptors {
+            if let Inherited::File { inode, flags, .. } = descriptor.object
+                && locks.iter().any(|lock| lock.inode == inode)
+            {
+                let name = format!("descriptor {}", descriptor.number);
+                return Err(match flags & libc::O_DIRECTORY as u32 {
+                    0 => Refusal::temporary(format!("the file of its {name} is locked")),
+                    _ => DIRECTORY_LOCK.refusal(name).into(),
+                });
             }
         }
         Ok(())

@@ -3,12 +3,13 @@
 //! It is stopped, and the node makes a process that is the same, as for any [move](super::moving). Only when that is complete does the process at home execute this program in place of its
 //! own, by which it becomes its deputy ([`stand_in`]): same pid, parent, terminal, descriptors and children. Until then it is as it was, and is simply let go on if anything fails.
 
+mod open_files;
 mod precopy;
 mod sharing;
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -21,11 +22,11 @@ use afield_image::{Call, Caller, Held, Image, Injector, Pages, Program, capture,
 use afield_link::frame::Kind;
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::{
-    DESCRIPTORS_MAX, Descriptor, HandleHeader, HandleOp, HandleReply, Inherited, Spawn, plain_error,
+    DESCRIPTORS_MAX, HandleHeader, HandleOp, HandleReply, Inherited, Spawn, plain_error,
 };
 use afield_plain::Plain;
 use rustix::fs::{CWD, Mode, OFlags};
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use tracing::debug;
 
 use super::deputies::DeputyEntry;
@@ -45,7 +46,8 @@ use crate::run::LIMITS;
 use crate::run::descriptors::Inventory;
 use crate::run::stand_in::{self, Order};
 use crate::spread::parent;
-use crate::sys::process::{limit_of, same_open_file};
+use crate::sys::process::limit_of;
+use open_files::Open;
 use precopy::Precopy;
 use sharing::{Natives, SharedObjects};
 
@@ -401,7 +403,7 @@ impl Process {
         }
         shared.locate(&mut image);
         let carried = shared.descriptors(pid)?;
-        let open = Open::of(pid, &carried.descriptors)?;
+        let open = Open::of(pid, &carried.descriptors, &mut image)?;
         let bytes_precopy = precopy.as_ref().map(|precopy| precopy.bytes);
         let pages = match precopy {
             Some(precopy) => precopy.tracking.finish(&mut image),
@@ -516,82 +518,6 @@ impl Process {
     }
 }
 
-/// What a stopped process has open.
-struct Open {
-    process: OwnedFd,
-    /// Its descriptors, with copies of them.
-    copies: Vec<(RawFd, OwnedFd)>,
-    /// Those of `epoll` instances, which the node makes anew.
-    watches: Vec<Descriptor>,
-    closed_on_execve: Vec<u32>,
-}
-
-impl Open {
-    /// Leaves out the descriptors of `shared` memory.
-    fn of(pid: u32, shared: &[Descriptor]) -> Result<Self, String> {
-        let failed = |error: io::Error| format!("its descriptors: {error}");
-        let process = Pid::from_raw(pid as i32).ok_or("it has ended")?;
-        let process = pidfd_open(process, PidfdFlags::empty()).map_err(|errno| failed(errno.into()))?;
-        let mut numbers: Vec<RawFd> = fs::read_dir(format!("/proc/{pid}/fd"))
-            .map_err(failed)?
-            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-            .collect();
-        numbers.retain(|&number| !shared.iter().any(|open| open.number == number as u32));
-        numbers.sort_unstable();
-        let mut open = Self {
-            process,
-            copies: Vec::with_capacity(numbers.len()),
-            watches: Vec::new(),
-            closed_on_execve: Vec::new(),
-        };
-        let mut instances: Vec<(RawFd, OwnedFd)> = Vec::new();
-        for number in numbers {
-            let copy = pidfd_getfd(&open.process, number, PidfdGetfdFlags::empty());
-            let copy = copy.map_err(|errno| failed(errno.into()))?;
-            let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}")).map_err(failed)?;
-            let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-            let flags = flags.and_then(|flags| i32::from_str_radix(flags.trim(), 8).ok());
-            if flags.unwrap_or_default() & libc::O_CLOEXEC != 0 {
-                open.closed_on_execve.push(number as u32);
-            }
-            let link = fs::read_link(format!("/proc/{pid}/fd/{number}")).unwrap_or_default();
-            if link == Path::new("anon_inode:[signalfd]") {
-                return Err(format!("its descriptor {number} gives it signals (signalfd)"));
-            }
-            if link != Path::new("anon_inode:[eventpoll]") {
-                open.copies.push((number, copy));
-                continue;
-            }
-            let is_same =
-                |(_, other): &&(RawFd, OwnedFd)| same_open_file(other.as_raw_fd(), copy.as_raw_fd());
-            let object = match instances.iter().find(is_same) {
-                Some((other, _)) => Inherited::Same {
-                    number: *other as u32,
-                },
-                None => Inherited::Watches {
-                    flags: flags.unwrap_or_default() as u32,
-                    watched: info.lines().filter_map(watched).collect(),
-                },
-            };
-            open.watches.push(Descriptor {
-                number: number as u32,
-                object,
-            });
-            instances.push((number, copy));
-        }
-        Ok(open)
-    }
-}
-
-/// A descriptor that an `epoll` instance watches, for what, and with which data: `tfd:        5 events:       19 data:                5  pos:0 ino:61af sdev:7`.
-fn watched(line: &str) -> Option<(u32, u32, u64)> {
-    let mut words = line.strip_prefix("tfd:")?.split_ascii_whitespace();
-    let number = words.next()?.parse().ok()?;
-    let events = u32::from_str_radix(words.nth(1)?, 16).ok()?;
-    let data = u64::from_str_radix(words.nth(1)?, 16).ok()?;
-    Some((number, events, data))
-}
-
 /// What the node has to know; and the working directory, if no path leads there.
 fn describe(
     pid: u32,
@@ -620,7 +546,7 @@ fn describe(
             *handle += handle_first;
         }
     }
-    descriptors.extend(open.watches.iter().cloned());
+    descriptors.extend(open.recreated.iter().cloned());
     descriptors.sort_unstable_by_key(|descriptor| descriptor.number);
     let mut mapped = Vec::new();
     for file in image.files.iter().filter(|file| !file.memory) {
@@ -755,19 +681,5 @@ impl Arrival<'_> {
             let _ = target.hear_message(deputy, 0, FromDeputy::Signal(signal), None);
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_epoll_watches_is_read_as_the_kernel_shows_it() {
-        let line = "tfd:        5 events: 40000019 data:         ffffffff  pos:0 ino:61af sdev:7";
-        assert_eq!(watched(line), Some((5, 0x4000_0019, 0xffff_ffff)));
-        for other in ["pos:\t0", "tfd:", "tfd: 5 events:", "tfd: 5 events: 19 data:"] {
-            assert_eq!(watched(other), None);
-        }
     }
 }

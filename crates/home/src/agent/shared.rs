@@ -82,6 +82,7 @@ impl Session {
         match (result, descriptor) {
             (Ok(()), Some(descriptor)) => {
                 lock(&self.shared.objects).insert(handle, descriptor);
+                lock(&deputy.status).lent.insert(handle);
                 self.complete_operation(id)
             }
             (Ok(()), None) => self.fail_operation(id, libc::EBADF),

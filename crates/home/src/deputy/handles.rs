@@ -91,10 +91,16 @@ pub fn is_socket(file: BorrowedFd<'_>) -> bool {
     rustix::net::sockopt::socket_type(file).is_ok()
 }
 
+fn identity(file: BorrowedFd<'_>) -> rustix::io::Result<(u64, u64)> {
+    rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino))
+}
+
 /// Handles to open files.
 #[derive(Debug, Default)]
 pub struct Handles {
     open: HashMap<u64, Handle>,
+    /// Unused descriptors that stay open, because closing one would release the record locks on its file.
+    pinned: Vec<Arc<OwnedFd>>,
 }
 
 impl Handles {
@@ -119,7 +125,23 @@ impl Handles {
 
     /// Closes an object as soon as no operation on it is in progress.
     pub fn remove(&mut self, handle: u64) -> Option<Handle> {
-        self.open.remove(&handle)
+        let removed = self.open.remove(&handle)?;
+        self.pinned
+            .retain(|file| identity(file.as_fd()) != identity(removed.file.as_fd()));
+        Some(removed)
+    }
+
+    /// Keeps a descriptor open until an object of the same regular file is closed. Without such an object it is closed now.
+    pub fn pin(&mut self, file: Arc<OwnedFd>) {
+        if self.has_file(file.as_fd()) {
+            self.pinned.push(file);
+        }
+    }
+
+    /// All descriptors of regular files, including the pinned ones.
+    pub fn regular_files(&self) -> impl Iterator<Item = &Arc<OwnedFd>> {
+        let regular = self.open.values().filter(|object| object.sort == Sort::Regular);
+        regular.map(|object| &object.file).chain(&self.pinned)
     }
 
     /// Has another descriptor of the same open file stand for an object. Gives the former.
@@ -138,8 +160,6 @@ impl Handles {
 
     /// Whether one of them is an open file of the same regular file.
     pub fn has_file(&self, file: BorrowedFd<'_>) -> bool {
-        let identity =
-            |file: BorrowedFd<'_>| rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino));
         let mut regular = self.open.values().filter(|object| object.sort == Sort::Regular);
         regular.any(|object| identity(object.file.as_fd()) == identity(file))
     }
@@ -181,6 +201,9 @@ impl Handles {
                 )
             })
             .collect();
-        Self { open }
+        Self {
+            open,
+            pinned: Vec::new(),
+        }
     }
 }

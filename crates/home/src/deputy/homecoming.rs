@@ -7,14 +7,15 @@
 //! There is no way back from that, so a child does it first, as a trial: what the kernel refuses to the child is a reason for the guest to stay where it is.
 
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use afield_abi::syscalls::HOME_LIMITS;
 use afield_link::making::{self, OwnObjects};
+use afield_link::open_files;
 use afield_link::wire::{Descriptor, Inherited, plain_error};
-use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -130,6 +131,8 @@ struct Prepared {
     opened: Vec<(RawFd, OwnedFd)>,
     /// The same of locked files: these descriptors stay open beside the program's.
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
+    /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
+    pinned: Vec<Arc<OwnedFd>>,
     program: CString,
     /// Above all numbers that the program, or what it has mapped, is to have.
     base: RawFd,
@@ -142,11 +145,17 @@ impl Prepared {
         let first = first_mapped(&luggage.descriptors);
         let base = first as usize + luggage.mapped.len();
         let base = RawFd::try_from(base).map_err(|_| "it has too many descriptors")?;
+        let mut pinned: Vec<_> = lock(&deputy.handles).regular_files().cloned().collect();
+        pinned.extend(lock(&deputy.locks).open().map(|(_, file)| Arc::clone(file)));
+        pinned.retain(|file| {
+            rustix::fs::fstat(file).is_ok_and(|status| luggage.locked.contains(&status.st_ino))
+        });
         let mut prepared = Self {
             opened: Vec::with_capacity(luggage.descriptors.len() + luggage.mapped.len()),
             program: CString::new(format!("/proc/self/fd/{}", first + luggage.program)).unwrap_or_default(),
             luggage,
             locked: Vec::new(),
+            pinned,
             base,
         };
         let mut own = OwnObjects::default();
@@ -175,14 +184,10 @@ impl Prepared {
                     .take(*object, *end, making)
                     .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
                     .and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base)),
-                Inherited::Handle { handle, flags, .. } => {
+                Inherited::Handle { handle, .. } => {
                     let object = lock(&deputy.handles).get(*handle);
                     let object = object.ok_or_else(|| failed(Errno::BADF))?;
-                    // The program's wish not to wait was its node's business.
-                    let copy = rustix::io::fcntl_dupfd_cloexec(&*object.file, base);
-                    copy.inspect(|copy| {
-                        let _ = making::set_flags(copy, *flags);
-                    })
+                    rustix::io::fcntl_dupfd_cloexec(&*object.file, base)
                 }
                 object => {
                     open_file(object, files).and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base))
@@ -194,11 +199,12 @@ impl Prepared {
         // A file may have the number that it is to have, and others besides.
         let is_in_place = |file: &Arc<OwnedFd>| {
             let mut locked = prepared.locked.iter();
-            locked.any(|(number, other)| *number == file.as_raw_fd() && Arc::ptr_eq(other, file))
+            locked.any(|(number, other)| {
+                *number == file.as_raw_fd() && process::same_open_file(other.as_raw_fd(), *number)
+            })
         };
-        let is_in_the_way =
-            |(_, file): &(RawFd, Arc<OwnedFd>)| numbers.contains(&file.as_raw_fd()) && !is_in_place(file);
-        match prepared.locked.iter().any(is_in_the_way) {
+        let is_in_the_way = |file: &Arc<OwnedFd>| numbers.contains(&file.as_raw_fd()) && !is_in_place(file);
+        match prepared.pinned.iter().any(is_in_the_way) {
             true => Err(
                 "it has locked a file that it has open several times, or has locks and too many descriptors"
                     .to_owned(),
@@ -279,31 +285,36 @@ impl Prepared {
         let luggage = &self.luggage;
         let opened = self.opened.iter().map(|(_, file)| file);
         let mut keep: Vec<RawFd> = opened.chain(own).map(AsRawFd::as_raw_fd).collect();
-        keep.extend(self.locked.iter().map(|(_, file)| file.as_raw_fd()));
+        keep.extend(self.pinned.iter().map(AsRawFd::as_raw_fd));
         keep.sort_unstable();
         process::close_all_but(&keep);
         // The others close when the program is executed.
         for (number, file) in &self.opened {
             process::place(file, *number);
         }
-        for (number, file) in &self.locked {
+        for file in &self.pinned {
             process::keep(file);
-            if file.as_raw_fd() != *number {
+        }
+        for (number, file) in &self.locked {
+            if self.pinned.iter().all(|pinned| pinned.as_raw_fd() != *number) {
                 process::place(file, *number);
             }
         }
-        for descriptor in &luggage.descriptors {
-            let Inherited::Watches { watched, .. } = &descriptor.object else {
-                continue;
-            };
-            for &(number, events, data) in watched {
-                let (epoll, number) = (
-                    process::borrow(descriptor.number as RawFd),
-                    process::borrow(number as RawFd),
-                );
-                let events = EventFlags::from_bits_retain(events);
-                // What it has closed since it watches no more.
-                let _ = epoll::add(epoll, number, EventData::new_u64(data), events);
+        // The trial shares its open files with the deputy. It fills the new epoll instances for both, and changes nothing else.
+        let is_trial = own.is_some();
+        let borrow = |number: u32| process::borrow(number as RawFd);
+        for Descriptor { number, object } in &luggage.descriptors {
+            match object {
+                Inherited::Watches { watched, .. } if is_trial => {
+                    if let Err(errno) = open_files::register(borrow(*number), watched, borrow) {
+                        return errno.raw_os_error();
+                    }
+                }
+                Inherited::Handle { flags, .. } | Inherited::File { flags, .. } if !is_trial => {
+                    // `O_PATH` descriptors have no status flags.
+                    let _ = restore_flags(borrow(*number), *flags);
+                }
+                _ => {}
             }
         }
         process::set_umask(luggage.umask);
@@ -316,6 +327,17 @@ impl Prepared {
         let name = CString::new(luggage.name.as_slice()).unwrap_or_default();
         process::execute(&self.program, &[name], &[])
     }
+}
+
+/// Gives an open file the status flags that the guest's node has kept.
+fn restore_flags(file: BorrowedFd<'_>, of_guest: u32) -> Result<(), Errno> {
+    let nodes = OFlags::NONBLOCK | OFlags::APPEND;
+    let flags = (rustix::fs::fcntl_getfl(file)? - nodes) | (OFlags::from_bits_retain(of_guest) & nodes);
+    // `si_fd` is the descriptor through which `O_ASYNC` was switched on.
+    if flags.contains(OFlags::ASYNC) {
+        rustix::fs::fcntl_setfl(file, flags - OFlags::ASYNC)?;
+    }
+    rustix::fs::fcntl_setfl(file, flags)
 }
 
 /// How a file is open: to read, to write or both.
@@ -332,8 +354,9 @@ fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
             let way = usize::try_from(*node).ok().and_then(|index| files.get(index));
             let way = format!("/proc/self/fd/{}", way.ok_or(Errno::BADF)?.as_raw_fd());
             let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
-            let flags = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOCTTY;
-            let file = rustix::fs::open(way, flags, Mode::empty())?;
+            let how = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOCTTY;
+            let file = rustix::fs::open(way, how, Mode::empty())?;
+            making::set_hints(&file, *flags);
             if *offset > 0 {
                 rustix::fs::seek(&file, SeekFrom::Start(*offset as u64))?;
             }
@@ -356,6 +379,7 @@ fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
             }
             Ok(file)
         }
+        Inherited::Proc => rustix::fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()),
         Inherited::Watches { flags, .. } => {
             let epoll = epoll::create(CreateFlags::CLOEXEC)?;
             making::set_flags(&epoll, *flags)?;

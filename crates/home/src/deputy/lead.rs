@@ -247,13 +247,20 @@ impl Lead {
                 // It may have it already: from its parent, or because it is who gave it away.
                 if handles.get(handle).is_none() {
                     handles.insert(handle, file);
+                } else {
+                    handles.pin(file.into());
                 }
             }
             ToDeputy::Unlock { node } => {
                 lock(&deputy.locks).remove(node);
                 deputy.tell(id, &FromDeputy::Unlocked);
             }
-            ToDeputy::LocksMoved(nodes) => lock(&deputy.locks).renumber(&nodes),
+            ToDeputy::LocksMoved(nodes) => {
+                let unknown = lock(&deputy.locks).renumber(&nodes);
+                for file in unknown {
+                    lock(&deputy.handles).pin(file);
+                }
+            }
             ToDeputy::Finish => deputy.tell(id, &FromDeputy::Done),
             ToDeputy::Descriptors(changes) => self.mirror.change(deputy, &changes),
             ToDeputy::Reached(found) => {

@@ -30,14 +30,16 @@ impl LockFiles {
         self.files.iter().map(|((_, access), file)| (*access, file))
     }
 
-    /// Files have other numbers now: former and present ones. Those that are not among them are open no more.
-    pub fn renumber(&mut self, nodes: &[(u64, u64)]) {
-        let files = std::mem::take(&mut self.files);
-        let renumbered = files.into_iter().filter_map(|((node, access), file)| {
-            let (_, now) = nodes.iter().find(|(former, _)| *former == node)?;
-            Some(((*now, access), file))
-        });
-        self.files = renumbered.collect();
+    /// Applies pairs of former and present inode numbers. Returns the other files: the guest has them as home objects, or not at all.
+    pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
+        let mut unknown = Vec::new();
+        for ((node, access), file) in std::mem::take(&mut self.files) {
+            match nodes.iter().find(|(former, _)| *former == node) {
+                Some(&(_, now)) => unknown.extend(self.files.insert((now, access), file)),
+                None => unknown.push(file),
+            }
+        }
+        unknown
     }
 }
 

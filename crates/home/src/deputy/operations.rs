@@ -671,10 +671,14 @@ impl Deputy {
     ) {
         let work = move |worker: &mut Worker<'_>| {
             let deputy = worker.deputy;
+            // A descriptor of a locked file cannot be renumbered later, when the guest comes home and needs its number.
+            let may_be_locked = offset >= 0 && lock(&deputy.locks).open().next().is_some();
+            let occupied = may_be_locked.then(|| super::places::occupy_low_numbers(deputy.signals.as_fd()));
             let opened = match flags {
                 Some(flags) => open_way(worker, file, flags),
                 None => Ok(file),
             };
+            drop(occupied);
             let result = opened.inspect(|opened| {
                 if let Ok(offset) = u64::try_from(offset) {
                     // What has no offset needs none.

@@ -1,6 +1,6 @@
 //! Where a deputy's own descriptors are: above those that a job usually has.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::process::{Resource, getrlimit};
 
@@ -17,7 +17,17 @@ pub fn out_of_the_way(descriptor: OwnedFd) -> OwnedFd {
 
 /// One more descriptor, there; close-on-exec.
 pub fn copy_out_of_the_way(descriptor: impl AsFd) -> Option<OwnedFd> {
+    rustix::io::fcntl_dupfd_cloexec(descriptor, first()).ok()
+}
+
+/// Occupies the free numbers that a job usually has, so that the next file is opened above them.
+pub fn occupy_low_numbers(filler: impl AsFd) -> Vec<OwnedFd> {
+    let first = first();
+    let copies = std::iter::from_fn(|| rustix::io::fcntl_dupfd_cloexec(&filler, 0).ok());
+    copies.take_while(|copy| copy.as_raw_fd() < first).collect()
+}
+
+fn first() -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let first = FIRST.min(limit.saturating_sub(COUNT_MAX));
-    rustix::io::fcntl_dupfd_cloexec(descriptor, first as i32).ok()
+    FIRST.min(limit.saturating_sub(COUNT_MAX)) as i32
 }

@@ -99,6 +99,9 @@ impl Readiness {
         notify: bool,
         edge: bool,
     ) -> (PollFlags, Known) {
+        if edge {
+            self.arm(&mut lock(&self.watched), handle, file, watched_events(), true);
+        }
         if !self.is_told(handle) {
             let ready = ready_for(file, events);
             if notify && !ready.intersects(events | broken()) {
@@ -107,9 +110,6 @@ impl Readiness {
             return (ready, Known::default());
         }
         let mut watched = lock(&self.watched);
-        if edge {
-            self.arm(&mut watched, handle, file, watched_events(), true);
-        }
         let ready = ready_for(file, events | watched_events());
         let known = if notify || watched.objects.contains_key(&handle) {
             self.settle(&mut watched, handle, file, ready)

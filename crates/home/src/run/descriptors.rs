@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
+use afield_link::open_files::Info;
 use afield_link::wire::{DESCRIPTORS_MAX, Descriptor, Inherited};
 use rustix::fs::{FileType, OFlags, SeekFrom, Stat};
 use rustix::io::FdFlags;
@@ -24,7 +25,7 @@ pub struct Inventory {
     numbers: Vec<RawFd>,
 }
 
-/// Handles by device and inode, to find descriptors of one open file: each with this process's descriptor of it.
+/// Open files by device and inode: the handle, or the guest's number if it is reopened by path, and this process's descriptor.
 type Seen = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
@@ -89,6 +90,14 @@ impl Inventory {
         if (open_flags.contains(OFlags::PATH) || sort == FileType::Directory)
             && let Some(path) = path_of(file.as_raw_fd(), &status, sort)
         {
+            let earlier = seen.entry((status.st_dev, status.st_ino)).or_default();
+            if let Some(&(other, _)) = earlier
+                .iter()
+                .find(|(_, other)| process::same_open_file(*other, file.as_raw_fd()))
+            {
+                return Ok(Inherited::Same { number: other as u32 });
+            }
+            earlier.push((number as usize, file.as_raw_fd()));
             // Some file systems have directories without an offset.
             let offset = match open_flags.contains(OFlags::PATH) {
                 true => 0,
@@ -147,7 +156,8 @@ impl Inventory {
                 Inherited::Handle { handle, .. } => Some(handle_first + handle),
                 _ => None,
             });
-        let mut keep = self.numbers.clone();
+        let pinned = self.locked_duplicates();
+        let mut keep = [&self.numbers[..], &pinned].concat();
         keep.extend(own.map(|file| file.as_raw_fd()));
         keep.sort_unstable();
         process::close_all_but(&keep);
@@ -155,8 +165,30 @@ impl Inventory {
         for (handle, number) in self.numbers.drain(..).enumerate() {
             handles.insert(handle_first + handle as u64, process::adopt(number));
         }
+        for number in pinned {
+            handles.pin(process::adopt(number).into());
+        }
         self.descriptors = Vec::new();
         (handles, stderr)
+    }
+
+    /// The duplicates of regular files, if this process has record locks that closing them could release.
+    fn locked_duplicates(&self) -> Vec<RawFd> {
+        let regular = self
+            .descriptors
+            .iter()
+            .filter(|descriptor| matches!(descriptor.object, Inherited::Handle { stream: false, .. }));
+        let (first, duplicates): (Vec<_>, Vec<_>) = regular
+            .map(|descriptor| descriptor.number as RawFd)
+            .partition(|number| self.numbers.contains(number));
+        let is_locked = |&number: &RawFd| {
+            Info::read(process::thread_id(), number as u32)
+                .is_ok_and(|info| info.locks().any(|kind| kind == "POSIX"))
+        };
+        match !duplicates.is_empty() && first.iter().any(is_locked) {
+            true => duplicates,
+            false => Vec::new(),
+        }
     }
 }
 

@@ -517,12 +517,9 @@ pub fn is_open(descriptor: RawFd) -> bool {
 
 /// Whether two descriptors of this process are the same open file. False if the kernel does not tell.
 pub fn same_open_file(one: RawFd, other: RawFd) -> bool {
-    const KCMP_FILE: u64 = 0;
-    // SAFETY: takes numbers.
-    unsafe {
-        let pid = libc::getpid();
-        libc::syscall(libc::SYS_kcmp, pid, pid, KCMP_FILE, one as u64, other as u64) == 0
-    }
+    // The agent's first thread has another descriptor table.
+    let tid = thread_id();
+    afield_link::sys::compare::same_open_file((tid, one as u32), (tid, other as u32))
 }
 
 /// Keeps the C library's memory small: one arena, large pieces given back at once.

@@ -4,6 +4,7 @@
 //! code, which is moved to where the image has it; then it gets the image's mappings ([`Restore::begin`]), their pages
 //! ([`Filler::fill`], from any thread), and last all that belongs to the process and its threads ([`Restore::finish`]).
 
+mod bindings;
 mod files;
 mod memory;
 mod process;
@@ -26,6 +27,7 @@ use crate::sys::memory::{self as process_memory, Span};
 use crate::sys::ptrace::{self, Resume};
 use layout::Layout;
 
+pub use bindings::Binding;
 pub use skeleton::SKELETON;
 
 mod layout;

@@ -59,6 +59,7 @@ impl Restore {
         for index in 1..self.image.threads.len() {
             callers.push(self.make_thread(index)?);
         }
+        self.bind_descriptors(&callers)?;
         let threads = std::mem::take(&mut self.image.threads);
         for (thread, caller) in threads.iter().zip(&callers) {
             self.equip(thread, caller)?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use afield_image::{Image, MappedFile};
 use afield_link::moving::MovedGuest;
-use afield_link::wire::{Descriptor, Inherited};
+use afield_link::wire::Descriptor;
 use afield_rpc::Answer;
 use tracing::debug;
 
@@ -15,6 +15,7 @@ use super::{Moves, Refusal, Step, renewal, reply, sharing};
 use crate::admission::refuse_memory;
 use crate::door::{Doors, circuits};
 use crate::guests::OfChildren;
+use crate::guests::descriptors::{Shown, read_name};
 use crate::spawner::Task;
 use crate::sys::credentials;
 use crate::sys::inodes::fuse_node;
@@ -90,6 +91,7 @@ pub(super) fn arrive(
                 reply(answer, &completed.and_then(|result| result));
             }
             Step::Run => {
+                poll_again(doors, pid);
                 if let Err(refusal) = doors.tracer.run(move |tracer| tracer.run_here(pid)) {
                     debug!("{pid} does not run: {refusal}");
                 }
@@ -172,10 +174,9 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     };
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
     moves.join((pid, &sharers), &mut spawn.descriptors);
-    let descriptors = spawn.descriptors.clone();
     start(moves, pid, Task::Start(Box::new(spawn)))?;
     sharing::note_writable(doors, pid, &writable);
-    note(doors, pid, &descriptors, (of_children, death_signal));
+    note(doors, pid, (of_children, death_signal));
     note_locks(doors, pid, &locked);
     circuits::moving::arrive(doors, pid, mailboxes);
     doors
@@ -198,13 +199,7 @@ pub(super) fn note_locks(doors: &Doors, pid: u32, locked: &[u32]) {
 }
 
 /// Takes note of what the guest is and has.
-pub(super) fn note(
-    doors: &Doors,
-    pid: u32,
-    descriptors: &[Descriptor],
-    (of_children, death_signal): ((bool, u32), bool),
-) {
-    note_edges(doors, descriptors);
+pub(super) fn note(doors: &Doors, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
     if let Some(process) = doors.mount.guests.lock().process_mut(pid) {
         process.of_children = OfChildren {
             ignored: of_children.0,
@@ -216,20 +211,17 @@ pub(super) fn note(
     }
 }
 
-/// Of which home objects an `epoll` instance wants to hear of every arrival: what makes it watch them is none of the doors' business.
-fn note_edges(doors: &Doors, descriptors: &[Descriptor]) {
-    let watched = descriptors
-        .iter()
-        .filter_map(|descriptor| match &descriptor.object {
-            Inherited::Watches { watched, .. } => Some(watched),
-            _ => None,
-        });
-    for &(number, events, _) in watched.flatten() {
-        let found = descriptors.iter().find(|descriptor| descriptor.number == number);
-        if let Some(Inherited::Handle { handle, .. }) = found.map(|found| &found.object)
-            && events & libc::EPOLLET as u32 != 0
-        {
-            doors.mount.files.handles.want_edges(*handle);
+/// Has the kernel poll a guest's home objects again: a process from home had no deputy to watch them while it was restored.
+fn poll_again(doors: &Doors, pid: u32) {
+    for (_, link) in doors
+        .mount
+        .guests
+        .leader_of(pid)
+        .into_iter()
+        .flat_map(super::common::descriptors_of)
+    {
+        if let Shown::Handle(handle) = read_name(&link) {
+            doors.mount.files.wake(handle);
         }
     }
 }

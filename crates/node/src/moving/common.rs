@@ -7,22 +7,37 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use afield_link::open_files;
+
 use super::Refusal;
 use super::departure::{LOOK_FIRST, LOOK_MAX, STILL_TIME_MAX, keep_still};
 use crate::door::Doors;
 use crate::door::sockets::promotion::{Apart, ApartKind as Kind, Common, give_home, locked_file, take_turn};
 use crate::fs::OWN;
-use crate::guests::descriptors::{Descriptor, look_up};
+use crate::guests::descriptors::{Descriptor, is_directory, look_up};
 use crate::sys::compare::same_open_file;
 use crate::sys::inodes::fuse_node;
 use crate::sys::seccomp::Answer;
 use crate::trace::{ForcedCall, Order, Task, Waiting};
+
+/// The beginning of a memfd's name in `/proc/PID/fd`.
+pub(super) const MEMFD: &[u8] = b"/memfd:";
 
 /// Longest time in which all of it becomes home's.
 const GIVE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Has home make the same, and all guests that have it get that.
 pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Result<(), Refusal> {
+    // With one table, every descriptor would count as shared.
+    if doors
+        .mount
+        .guests
+        .lock()
+        .process(pid)
+        .is_some_and(|process| process.shares_descriptors)
+    {
+        open_files::check_table(leader, doors.mount.guests.leaders())?;
+    }
     if find(doors, (pid, leader)) == Common::default() {
         return Ok(());
     }
@@ -39,7 +54,10 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
     give_home(doors, (pid, waiting), common, Box::new(then));
     match given.recv_timeout(GIVE_TIME_MAX) {
         Ok(result) => result.map_err(|refusal| Refusal {
-            why: format!("it shares a descriptor with another process: {}", refusal.why),
+            why: format!(
+                "one of its descriptors cannot be transferred to home: {}",
+                refusal.why
+            ),
             ..refusal
         }),
         Err(RecvTimeoutError::Timeout) => Err(Refusal::temporary(
@@ -110,6 +128,8 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
                 own.extend(ends.map(|end| (number, format!("socket:[{end}]").into_bytes())));
             }
             Some(_) => {}
+            None if link.starts_with(MEMFD) => common.own.push(number),
+            None if is_directory(leader, number) => {}
             None => match node_of(doors, leader, number) {
                 Some(node) if link.ends_with(b" (deleted)") || locked_file(doors, pid, number).is_some() => {
                     let same = |other: u32| same_open_file((leader, other), (leader, number));
@@ -117,6 +137,8 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
                         common.files.push((number, node));
                     }
                 }
+                Some(_)
+                    if look_up(leader, number).is_some_and(|file| file.flags & libc::O_PATH as u64 != 0) => {}
                 Some(node) => files.entry(node).or_default().push(number),
                 None => {}
             },
@@ -172,12 +194,7 @@ pub(super) fn leaves_behind(doors: &Doors, (pid, leader): (u32, i32)) -> impl Fn
 
 /// The numbers and names of a process's descriptors.
 pub(super) fn descriptors_of(leader: i32) -> impl Iterator<Item = (u32, Vec<u8>)> {
-    let entries = std::fs::read_dir(format!("/proc/{leader}/fd"));
-    entries.into_iter().flatten().flatten().filter_map(|entry| {
-        let number = entry.file_name().to_str()?.parse().ok()?;
-        let link = std::fs::read_link(entry.path()).ok()?;
-        Some((number, link.into_os_string().into_encoded_bytes()))
-    })
+    open_files::links(leader).into_iter().flatten()
 }
 
 /// What the file service knows an open file as, if it is of home's tree.

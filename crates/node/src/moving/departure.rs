@@ -119,11 +119,6 @@ impl Registered {
         let register = doors.mount.guests.lock();
         let process = register.process(pid).filter(|process| process.executed);
         let process = process.ok_or_else(|| Refusal::temporary("it has not begun yet, or has ended"))?;
-        if process.shares_descriptors {
-            return Err(Refusal::new(
-                "it shares its descriptors with another process (CLONE_FILES)",
-            ));
-        }
         Ok(Self {
             pid,
             leader: process.leader,
@@ -195,7 +190,7 @@ fn leave(
         mapped::flush(&doors.mount, None);
     }
     fs::settle(&doors.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
-    let open = descriptors::give(doors, (pid, leader))?;
+    let open = descriptors::give(doors, (pid, leader), &mut image)?;
     let pages = match precopy.take() {
         Some(tracking) => tracking.finish(&mut image)?,
         None => Pages::new(leader, &image)?,

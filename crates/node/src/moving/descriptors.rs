@@ -5,19 +5,25 @@
 
 use std::collections::HashMap;
 use std::ffi::CString;
+use std::os::fd::AsFd;
 
+use afield_abi::state::descriptors as rows;
+use afield_image::{Binding, Image};
+use afield_link::open_files::{self, refuse};
+use afield_link::sys::owner::{self, Owner};
 use afield_link::wire::{Descriptor, Inherited};
 use rustix::fs::FileType;
 
 use super::Refusal;
-use super::common::{descriptors_of, leaves_behind};
+use super::common::{MEMFD, descriptors_of, leaves_behind};
 use crate::door::Doors;
 use crate::door::sockets::promotion::{Apart, ApartKind as Kind};
 use crate::fs::{HANDLE, PROC, SPECIAL};
 use crate::guests::Guests;
-use crate::guests::descriptors::{self, look_up};
+use crate::guests::descriptors::{self, HIDDEN_DIRECTORY, look_up};
 use crate::sys::compare::same_open_file;
 use crate::sys::inodes::fuse_node;
+use crate::sys::seccomp::descriptor_of;
 use crate::world::mounts::OWN_DEVICES;
 
 /// A guest's table of descriptors.
@@ -53,23 +59,17 @@ pub fn with_offsets_at_home(doors: &Doors, leader: i32) -> Vec<Descriptor> {
 }
 
 /// What a guest, which is stopped, has open.
-pub fn give(doors: &Doors, (pid, leader): (u32, i32)) -> Result<Table, Refusal> {
-    let mut numbers = Vec::new();
-    for entry in std::fs::read_dir(format!("/proc/{leader}/fd"))?.flatten() {
-        numbers.extend(
-            entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse::<u32>().ok()),
-        );
-    }
+pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Result<Table, Refusal> {
+    open_files::check_table(leader, doors.mount.guests.leaders())?;
+    let mut numbers = open_files::numbers_in(&format!("/proc/{leader}/fd"))?;
     let leaves = leaves_behind(doors, (pid, leader));
     numbers.retain(|number| !leaves(*number));
-    numbers.sort_unstable();
     let mut table = Table::default();
     // What has one offset, or is one end, in common goes on having it: by node, or by name.
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut own: Vec<Own> = Vec::new();
+    let mut positioned: HashMap<u64, Vec<u32>> = HashMap::new();
+    let mut kernel_files: Vec<Descriptor> = Vec::new();
     for number in numbers {
         let Some(file) = look_up(leader, number) else {
             continue;
@@ -78,6 +78,8 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32)) -> Result<Table, Refusal> 
         let place = format!("/proc/{leader}/fd/{number}");
         let link = std::fs::read_link(&place).unwrap_or_default();
         let name = || format!("descriptor {number} ({})", link.display());
+        let text = link.clone().into_os_string().into_encoded_bytes();
+        let mut flags = file.flags as u32;
         let node = CString::new(place.as_str())
             .ok()
             .and_then(|path| fuse_node(&path));
@@ -109,46 +111,70 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32)) -> Result<Table, Refusal> 
                         continue;
                     }
                     known.push(number);
+                    if descriptors::is_directory(leader, number) {
+                        if text.ends_with(b" (deleted)") {
+                            return Err(refuse(rows::REMOVED_DIRECTORY, number, &text));
+                        }
+                        flags |= libc::O_DIRECTORY as u32;
+                    } else if flags & libc::O_PATH as u32 == 0 {
+                        positioned.entry(node).or_default().push(number);
+                    }
                     Inherited::File {
                         node,
                         path: Vec::new(),
                         inode: file.inode,
-                        flags: file.flags as u32,
+                        flags,
                         offset: file.offset,
                     }
                 }
             },
-            _ => {
-                let text = link.clone().into_os_string().into_encoded_bytes();
-                match (device(&place, file.flags as u32), Kind::of(&text)) {
-                    (Some(device), _) => device,
-                    (None, Some(kind)) => {
-                        let earlier = own.iter().find(|other| other.link == text && same(other.number));
-                        if let Some(other) = earlier {
-                            table.add(number, Inherited::Same { number: other.number }, &file);
-                            continue;
-                        }
-                        own.push(Own {
-                            number,
-                            link: text,
-                            kind,
-                            writes: file.flags as i32 & libc::O_ACCMODE == libc::O_WRONLY,
-                        });
+            _ => match (device(&place, file.flags as u32), Kind::of(&text)) {
+                (Some(device), _) => device,
+                (None, Some(Kind::Pipe)) if flags & (libc::O_RDWR | libc::O_PATH) as u32 != 0 => {
+                    return Err(refuse(rows::REOPENED_PIPE, number, &text));
+                }
+                (None, Some(kind)) => {
+                    let earlier = own.iter().find(|other| other.link == text && same(other.number));
+                    if let Some(other) = earlier {
+                        table.add(number, Inherited::Same { number: other.number }, &file);
                         continue;
                     }
-                    (None, None) => {
-                        return Err(Refusal::new(format!(
-                            "it has {}, which belongs to its node",
-                            name()
-                        )));
-                    }
+                    own.push(Own {
+                        number,
+                        link: text,
+                        kind,
+                        writes: file.flags as i32 & libc::O_ACCMODE == libc::O_WRONLY,
+                    });
+                    continue;
                 }
-            }
+                (None, None) if text.starts_with(MEMFD) => {
+                    return Err(Refusal::temporary(format!("it has just created {}", name())));
+                }
+                (None, None) => match kernel_files.iter().find(|other| same(other.number)) {
+                    Some(&Descriptor {
+                        number: of,
+                        ref object,
+                    }) => {
+                        if *object == Inherited::Proc {
+                            image.bindings.push(Binding::Duplicate { number, of, flags });
+                        }
+                        Inherited::Same { number: of }
+                    }
+                    None => {
+                        let object = kernel_file(pid, (number, &text), &file, image)?;
+                        kernel_files.push(Descriptor {
+                            number,
+                            object: object.clone(),
+                        });
+                        object
+                    }
+                },
+            },
         };
         table.add(number, object, &file);
     }
-    alone(&doors.mount.guests, pid, leader, &files)?;
-    table.add_own(Apart { doors, leader }, pid, &own)?;
+    alone(&doors.mount.guests, pid, leader, &positioned)?;
+    table.add_own(Apart { doors, leader }, pid, &own, image)?;
     table.descriptors.sort_by_key(|descriptor| descriptor.number);
     Ok(table)
 }
@@ -162,8 +188,11 @@ impl Table {
     }
 
     /// What the guest has alone is made anew.
-    fn add_own(&mut self, guest: Apart<'_>, pid: u32, all: &[Own]) -> Result<(), Refusal> {
-        let mut things: Vec<(u32, Vec<u8>)> = all.iter().map(|own| (own.number, own.link.clone())).collect();
+    fn add_own(&mut self, guest: Apart<'_>, pid: u32, all: &[Own], image: &mut Image) -> Result<(), Refusal> {
+        let promoted = all
+            .iter()
+            .filter(|own| matches!(own.kind, Kind::Pipe | Kind::Pair | Kind::Counter));
+        let mut things: Vec<(u32, Vec<u8>)> = promoted.map(|own| (own.number, own.link.clone())).collect();
         // The other ends of pairs are things of their own.
         let mut pairs = HashMap::new();
         for socket in all.iter().filter(|own| own.kind == Kind::Pair) {
@@ -180,13 +209,32 @@ impl Table {
                 "its descriptor {number} is of something that process {other} has as well, and the node made"
             )));
         }
+        let signalfds: Vec<u32> = descriptors_of(guest.leader)
+            .filter(|(_, link)| Kind::of(link) == Some(Kind::Signals))
+            .map(|(number, _)| number)
+            .collect();
         for own in all {
             let Some(file) = look_up(guest.leader, own.number) else {
                 continue;
             };
             let why = |why: String| Refusal::new(format!("its descriptor {}: {why}", own.number));
+            let sharer = || {
+                let (_, other) = guest.other_holder(pid, &[(own.number, own.link.clone())])?;
+                Some((other, guest.doors.mount.guests.leader_of(other)?))
+            };
+            if own.kind == Kind::Timer
+                && let Some(other) = sharer()
+            {
+                return Err(open_files::refuse_shared(
+                    rows::SHARED_TIMERFD,
+                    (guest.leader, own.number),
+                    other,
+                ));
+            }
+            image.bindings.extend(own.signals(guest, pid, file.flags as u32)?);
             if own.kind == Kind::Watches {
-                let watched = guest.watched(own.number).map_err(why)?;
+                let watched = open_files::epoll_registrations((guest.leader, own.number), sharer)?;
+                image.bind_signal_watches(own.number, &watched, &signalfds);
                 let flags = file.flags as u32;
                 self.add(own.number, Inherited::Watches { flags, watched }, &file);
                 continue;
@@ -210,7 +258,7 @@ impl Table {
                 _ => ([0; 2], [Some(own.number), None], 0),
             };
             if ends[end] != Some(own.number) {
-                return Err(why("one end is several open files".to_owned()));
+                return Err(refuse(rows::REOPENED_PIPE, own.number, &own.link));
             }
             let object = ends.into_iter().flatten().min().unwrap_or(own.number);
             let making = match object == own.number {
@@ -225,6 +273,62 @@ impl Table {
             self.add(own.number, object, &file);
         }
         Ok(())
+    }
+}
+
+impl Own {
+    /// The binding that restores its signal-driven I/O, if it has any.
+    fn signals(&self, guest: Apart<'_>, pid: u32, flags: u32) -> Result<Option<Binding>, Refusal> {
+        if !matches!(self.kind, Kind::Pipe | Kind::Pair) {
+            return Ok(None);
+        }
+        let number = self.number;
+        let Owner { kind, id, signal } = Owner::of(descriptor_of(guest.leader, number as i32)?.as_fd())?;
+        let owner = match id {
+            0 => None,
+            _ if kind == owner::GROUP || guest.doors.mount.guests.pid_of(id) != Some(pid) => {
+                return Err(refuse(rows::FOREIGN_OWNER, number, &self.link));
+            }
+            _ if id != guest.leader => return Err(refuse(rows::THREAD_OWNER, number, &self.link)),
+            _ => Some(kind),
+        };
+        let is_used = owner.is_some() || signal != 0 || flags & libc::O_ASYNC as u32 != 0;
+        Ok(is_used.then_some(Binding::Signals {
+            number,
+            owner,
+            signal,
+            flags,
+        }))
+    }
+}
+
+/// Describes an open file of the node's own `/proc` or `/sys`. The target opens its file of the same name.
+fn kernel_file(
+    pid: u32,
+    (number, link): (u32, &[u8]),
+    file: &descriptors::Descriptor,
+    image: &mut Image,
+) -> Result<Inherited, Refusal> {
+    let path = str::from_utf8(link).unwrap_or_default();
+    let path = path.strip_prefix(&format!("/{HIDDEN_DIRECTORY}")).unwrap_or(path);
+    if !path.starts_with("/proc/") && !path.starts_with("/sys/") {
+        return Err(refuse(rows::UNKNOWN, number, link));
+    }
+    // Some of these names are symbolic links on a node.
+    let flags = file.flags as u32 & !(libc::O_NOFOLLOW as u32);
+    let exists = !path.ends_with(" (deleted)");
+    match path.strip_prefix(&format!("/proc/{pid}/")) {
+        Some(name) if exists && image.bind_proc_file(number, name, flags, file.offset as u64) => {
+            Ok(Inherited::Proc)
+        }
+        None if exists => Ok(Inherited::Path {
+            path: path.into(),
+            flags,
+            offset: file.offset,
+        }),
+        _ => Err(Refusal::temporary(format!(
+            "its descriptor {number} refers to {path}, which no longer exists"
+        ))),
     }
 }
 

@@ -152,7 +152,7 @@ impl Precopy {
             umask: spawn.umask,
             files,
         };
-        arrival::note(doors, pid, &descriptors, (of_children, death_signal));
+        arrival::note(doors, pid, (of_children, death_signal));
         let (answer, sent) = channel();
         let furnishing = Furnishing {
             descriptors,

@@ -15,8 +15,9 @@ use std::os::unix::net::UnixStream;
 
 use afield_abi::filter::{self, FilterOptions};
 use afield_link::making::{self, OwnObjects};
+use afield_link::open_files;
 use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError};
-use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -187,6 +188,9 @@ fn open_all(
     let mut memory = afield_sharing::MemoryFiles::default();
     for descriptor in descriptors {
         *step = format!("descriptor {}", descriptor.number);
+        if let Inherited::Path { path, .. } | Inherited::File { path, .. } = &descriptor.object {
+            step.extend([" (", &String::from_utf8_lossy(path), ")"]);
+        }
         let handle = match descriptor.object {
             Inherited::Handle { handle, .. } => Some(handle),
             _ => None,
@@ -288,11 +292,7 @@ fn watch(descriptors: &[Descriptor]) -> io::Result<()> {
         let Inherited::Watches { watched, .. } = &descriptor.object else {
             continue;
         };
-        for &(number, events, data) in watched {
-            let events = EventFlags::from_bits_retain(events);
-            let (epoll, number) = (process::borrow(descriptor.number), process::borrow(number));
-            epoll::add(epoll, number, EventData::new_u64(data), events)?;
-        }
+        open_files::register(process::borrow(descriptor.number), watched, process::borrow)?;
     }
     Ok(())
 }
@@ -356,8 +356,9 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
             ..
         } => {
             let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
-            let flags = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-            let opened = rustix::fs::openat(CWD, path.as_slice(), flags, Mode::empty())?;
+            let how = OFlags::from_bits_retain(flags & (kept | libc::O_NOFOLLOW as u32)) | OFlags::CLOEXEC;
+            let opened = rustix::fs::openat(CWD, path.as_slice(), how, Mode::empty())?;
+            making::set_hints(&opened, *flags);
             if rustix::fs::fstat(&opened)?.st_ino != *inode {
                 return Err(io::Error::from_raw_os_error(libc::ESTALE));
             }
@@ -365,6 +366,9 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
                 rustix::fs::seek(&opened, rustix::fs::SeekFrom::Start(*offset as u64))?;
             }
             opened
+        }
+        Inherited::Proc => {
+            rustix::fs::openat(hidden, HIDDEN_PROC, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
         }
         Inherited::Watches { flags, .. } => {
             let epoll = epoll::create(CreateFlags::CLOEXEC)?;

@@ -7,11 +7,11 @@ use afield_link::wire;
 use afield_plain::Plain;
 
 use super::peers::Peers;
-use super::survey::{EPOLL, socket_in, targets};
+use super::survey::{EPOLL, socket_in};
 use super::{Refusal, contents, likeness, pairs};
 use crate::Doors;
 use crate::descriptors::{have_descriptors_come, look_up};
-use crate::sys::compare::{is_watched, same_open_file};
+use crate::sys::compare::same_open_file;
 use crate::sys::seccomp::descriptor_of;
 
 /// A kind of such things, by what a descriptor's link in `/proc/PID/fd` says.
@@ -132,18 +132,6 @@ impl Apart<'_> {
         making.kind = (what as u32).into();
         making.value = value.into();
         Ok([making.as_bytes(), &rest].concat())
-    }
-
-    /// What an `epoll` instance watches: descriptors that the guest still has under the same numbers.
-    pub fn watched(&self, epoll: u32) -> Result<Vec<(u32, u32, u64)>, String> {
-        let watched = |(number, which, events, data)| {
-            let there = is_watched((self.leader, number), (self.leader, epoll), (number, which));
-            match there {
-                true => Ok((number, events, data)),
-                false => Err(Refusal::Watched.to_string()),
-            }
-        };
-        targets(self.leader, epoll).into_iter().map(watched).collect()
     }
 
     /// A guest other than `pid` that has one of these, given by their numbers and links.

@@ -2,59 +2,22 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use afield_link::promotion::CONTENTS_BYTES_MAX;
+pub(super) use afield_link::making::InPipe;
+use afield_link::making::peek_pipe;
+use afield_link::open_files::Info;
 use rustix::fs::{OFlags, SealFlags};
 use rustix::io::Errno;
-use rustix::pipe::{PipeFlags, SpliceFlags};
 
 use super::Refusal;
+use crate::sys::seccomp::descriptor_of;
 
-/// What is in a pipe: in one piece, or if it keeps what was written apart (`O_DIRECT`), as that was written.
-#[derive(Default)]
-pub(super) struct InPipe {
-    pub(super) capacity: usize,
-    pub(super) pieces: Vec<Vec<u8>>,
-}
-
-/// Most bytes that are kept apart as one packet.
-const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
-
-/// Looks into a pipe by the end that is read.
+/// Copies the contents of a pipe through its read end.
 pub(super) fn of_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Refusal> {
-    let capacity = rustix::pipe::fcntl_getpipe_size(end).map_err(refused)?;
-    let waiting = rustix::io::ioctl_fionread(end).map_err(refused)? as usize;
-    let mut pieces = Vec::new();
-    if waiting > CONTENTS_BYTES_MAX {
-        return Err(Refusal::TooMuch);
-    }
-    if waiting == 0 {
-        return Ok(InPipe { capacity, pieces });
-    }
-    let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(refused)?;
-    rustix::pipe::fcntl_setpipe_size(&to, capacity).map_err(refused)?;
-    let copied = rustix::pipe::tee(end, &to, waiting, SpliceFlags::NONBLOCK).map_err(refused)?;
-    if copied != waiting {
-        return Err(Refusal::TooMuch);
-    }
-    drop(to);
-    let mut left = waiting;
-    while left > 0 {
-        let mut piece = vec![0; left];
-        let count = rustix::io::read(&from, &mut piece[..]).map_err(refused)?;
-        piece.truncate(count);
-        // A read ends where a packet does. Bytes and packets, one behind the other, could not be told apart.
-        let whole = if packets {
-            count <= PACKET_BYTES_MAX
-        } else {
-            count == left
-        };
-        if count == 0 || !whole {
-            return Err(Refusal::Mixed);
-        }
-        left -= count;
-        pieces.push(piece);
-    }
-    Ok(InPipe { capacity, pieces })
+    peek_pipe(end, packets).map_err(|errno| match errno {
+        Errno::NOBUFS => Refusal::TooMuch,
+        Errno::ILSEQ => Refusal::Mixed,
+        errno => refused(errno),
+    })
 }
 
 fn refused(errno: Errno) -> Refusal {
@@ -63,16 +26,36 @@ fn refused(errno: Errno) -> Refusal {
 
 /// An event counter's count, and whether it is a semaphore.
 pub(super) fn of_counter(leader: i32, number: u32) -> Result<(u64, bool), Refusal> {
-    let text = std::fs::read_to_string(format!("/proc/{leader}/fdinfo/{number}")).unwrap_or_default();
-    let value = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        u64::from_str_radix(line.trim_start_matches(':').trim(), 16).ok()
+    let failed = |error| Refusal::Failed(crate::sys::errno(&error));
+    let info = Info::read(leader, number).map_err(failed)?;
+    let count = info
+        .number("eventfd-count", 16)
+        .ok_or(Refusal::Failed(libc::EBADF))?;
+    let semaphore = match info.number("eventfd-semaphore", 10) {
+        Some(semaphore) => semaphore != 0,
+        None => {
+            is_semaphore(&descriptor_of(leader, number as i32).map_err(failed)?, count).map_err(refused)?
+        }
     };
-    // Kernels before 6.5 do not tell whether it is a semaphore.
-    value("eventfd-count")
-        .zip(value("eventfd-semaphore"))
-        .map(|(count, semaphore)| (count, semaphore != 0))
-        .ok_or(Refusal::Untold)
+    Ok((count, semaphore))
+}
+
+/// Finds the mode of an eventfd by reading it, since `fdinfo` lacks it before Linux 6.5. All its users must be stopped.
+fn is_semaphore(file: &OwnedFd, count: u64) -> Result<bool, Errno> {
+    let add = |value: u64| rustix::io::write(file, &value.to_ne_bytes());
+    let take = || {
+        let mut value = [0; 8];
+        rustix::io::read(file, &mut value).map(|_| u64::from_ne_bytes(value))
+    };
+    // The modes differ only from a count of 2.
+    let raised = count.max(2);
+    add(raised - count)?;
+    let taken = take()?;
+    match count.checked_sub(raised.saturating_sub(taken)) {
+        Some(missing) => add(missing).map(drop)?,
+        None => take().map(drop)?,
+    }
+    Ok(taken == 1)
 }
 
 /// A memory file.
@@ -129,6 +112,8 @@ pub(super) fn of_memory(file: OwnedFd, link: &[u8]) -> Result<Memory, Refusal> {
 mod tests {
     use std::os::fd::AsFd;
 
+    use rustix::pipe::PipeFlags;
+
     use super::*;
 
     #[test]
@@ -150,12 +135,12 @@ mod tests {
     #[test]
     fn packets_stay_apart() {
         let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT).unwrap();
-        for packet in [&b"one"[..], b"another", &[7; PACKET_BYTES_MAX]] {
+        for packet in [&b"one"[..], b"another", &[7; libc::PIPE_BUF]] {
             rustix::io::write(&to, packet).unwrap();
         }
         let seen = of_pipe(from.as_fd(), true).unwrap();
         let lengths: Vec<_> = seen.pieces.iter().map(Vec::len).collect();
-        assert_eq!(lengths, [3, 7, PACKET_BYTES_MAX]);
+        assert_eq!(lengths, [3, 7, libc::PIPE_BUF]);
         // Of a pipe that has kept them apart, and does not any more.
         assert!(matches!(of_pipe(from.as_fd(), false), Err(Refusal::Mixed)));
     }
@@ -186,9 +171,12 @@ mod tests {
             } else {
                 EventfdFlags::empty()
             };
-            let counter = eventfd(4_000_000_000, flags).unwrap();
-            let seen = of_counter(own, counter.as_raw_fd() as u32).unwrap();
-            assert_eq!(seen, (4_000_000_000, semaphore));
+            for count in [0, 1, 2, 4_000_000_000] {
+                let counter = eventfd(count, flags).unwrap();
+                assert_eq!(is_semaphore(&counter, count.into()), Ok(semaphore));
+                let seen = of_counter(own, counter.as_raw_fd() as u32).unwrap();
+                assert_eq!(seen, (count.into(), semaphore));
+            }
         }
     }
 }

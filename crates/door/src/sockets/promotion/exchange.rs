@@ -102,10 +102,14 @@ impl Move {
                 answers: false,
             };
             self.note_duplicates(doors, end);
+            let files = &doors.mount.files;
+            files.handles.set_flags(end.handle, end.flags, !0);
+            files.home.keep_locks_of(ways.keys().copied().collect());
             let replaced = doors.installer.replace(gift, &targets).unwrap_or_else(|error| {
                 debug!("object {}: {error}", end.handle);
                 0
             });
+            files.home.keep_locks_of(Vec::new());
             // Who is gone meanwhile has been killed.
             let all_wait = ways.values().all(|(listener, id)| listener.is_waiting(*id));
             if replaced != targets.len() && all_wait || former[index].is_none() {

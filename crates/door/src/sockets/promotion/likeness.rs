@@ -125,6 +125,7 @@ fn timer_of(file: &OwnedFd) -> Result<Timer, Refusal> {
         expired: number("ticks")?,
         next_ns: nanoseconds(setting.it_value),
         interval_ns: nanoseconds(setting.it_interval),
+        cancel_on_set: number("settime flags")? & libc::TFD_TIMER_CANCEL_ON_SET as u64 != 0,
     })
 }
 

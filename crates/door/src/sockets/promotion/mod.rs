@@ -54,6 +54,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_abi::syscalls::TAKE_DESCRIPTORS;
 use afield_link::promotion::{self, Kind, Making};
 use afield_link::wire::{self, HandleOp};
 use afield_plain::Plain;
@@ -106,6 +107,8 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
         let link = link.unwrap_or_default().into_os_string().into_encoded_bytes();
         if link.starts_with(survey::MEMORY) {
             let fixed = memory::open(doors, &call, private.number).and_then(|file| contents::is_fixed(&file));
+            // A copy is enough for a message. A guest that is about to move needs its own descriptor replaced.
+            let fixed = fixed.map(|fixed| fixed && call.number != TAKE_DESCRIPTORS);
             match (fixed, look_up(call.tid, private.number)) {
                 (Ok(true), _) => copies.push((private.index, private.number, link)),
                 (Ok(false), Some(file)) if things.contains(&Thing::Memory(file.inode)) => {}

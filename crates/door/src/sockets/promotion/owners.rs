@@ -3,23 +3,17 @@
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use afield_link::sys::owner::{self, Owner};
 use afield_link::wire::HandleOp;
 
 use super::{Move, Refusal, ask};
 use crate::Doors;
 use crate::forwarded::{Call, Reply};
-use crate::sys::sockets::owner_of;
 
-/// An end that raises signals.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Raising {
-    handle: u64,
-    /// The guest's number for it.
-    number: u32,
-    flags: u32,
-    /// Home pid of who gets them; 0: nobody.
-    owner: i64,
-}
+const F_SETSIG: u64 = 10;
+
+/// An operation that sets up the signals of an end: its kind, the handle, and the arguments.
+pub(super) type Raising = (HandleOp, u64, (i64, u64, usize));
 
 /// What is done when home's kernel knows.
 type Then = Box<dyn FnOnce(Move, &Arc<Doors>, Call) + Send>;
@@ -29,55 +23,43 @@ impl Move {
     pub(super) fn raising(&self, doors: &Doors, thing: usize) -> Result<Vec<Raising>, Refusal> {
         let mut found = Vec::new();
         for end in self.ends.iter().filter(|end| end.thing == thing) {
-            let raises = |holding: &&super::Holding| holding.flags & libc::O_ASYNC as u32 != 0;
-            let Some(holding) = self.holdings_of(end).find(raises) else {
+            let (Some(holding), Some(copy)) = (self.first(thing, end.end), self.copy(thing, end.end)) else {
                 continue;
             };
-            let copy = self.copy(thing, end.end);
-            let copy = copy.unwrap_or(Err(Refusal::Failed(libc::EBADF)))?;
-            let owner = match owner_of(copy.as_fd()).map_err(|_| Refusal::Signals)? {
-                0 => 0,
-                // Somebody who is no guest.
-                owner => match doors.mount.guests.pid_of(owner) {
-                    Some(pid) => i64::from(pid),
-                    None => return Err(Refusal::Signals),
-                },
-            };
-            found.push(Raising {
-                handle: end.handle,
-                number: holding.number,
-                flags: holding.flags,
-                owner,
-            });
+            let Owner { kind, id, signal } = Owner::of(copy?.as_fd()).map_err(|_| Refusal::Signals)?;
+            // They are sent in reverse order, so signals are enabled last.
+            if holding.flags & libc::O_ASYNC as u32 != 0 {
+                found.push((
+                    HandleOp::SetFlags,
+                    end.handle,
+                    (holding.number.into(), holding.flags.into(), 0),
+                ));
+            }
+            if id != 0 {
+                let pid = doors.mount.guests.pid_of(id).filter(|_| kind != owner::GROUP);
+                let pid = pid.ok_or(Refusal::Signals)?;
+                found.push((
+                    HandleOp::Control,
+                    end.handle,
+                    (pid.into(), libc::F_SETOWN as u64, 0),
+                ));
+            }
+            if signal != 0 {
+                found.push((HandleOp::Control, end.handle, (signal.into(), F_SETSIG, 0)));
+            }
         }
         Ok(found)
     }
 
     /// Has home's kernel send the signals of these.
     pub(super) fn raise(self, doors: &Arc<Doors>, call: Call, mut raising: Vec<Raising>, then: Then) {
-        let Some(end) = raising.pop() else {
+        let Some(operation) = raising.pop() else {
             return then(self, doors, call);
         };
-        let own = (
-            HandleOp::Control,
-            end.handle,
-            (end.owner, libc::F_SETOWN as u64, 0),
-        );
-        let set = (
-            HandleOp::SetFlags,
-            end.handle,
-            (i64::from(end.number), u64::from(end.flags), 0),
-        );
-        let owned = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| {
-            if let Err(refusal) = result {
-                return self.fail(doors, call, refusal);
-            }
-            let raised = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| match result {
-                Ok(_) => self.raise(doors, call, raising, then),
-                Err(refusal) => self.fail(doors, call, refusal),
-            };
-            ask(doors, call, set, (&[], 0), Box::new(raised));
+        let next = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| match result {
+            Ok(_) => self.raise(doors, call, raising, then),
+            Err(refusal) => self.fail(doors, call, refusal),
         };
-        ask(doors, call, own, (&[], 0), Box::new(owned));
+        ask(doors, call, operation, (&[], 0), Box::new(next));
     }
 }

@@ -29,8 +29,6 @@ pub(in crate::sockets) enum Refusal {
     TooMuch,
     /// Bytes and packets are in it.
     Mixed,
-    /// The kernel does not say what kind of counter it is.
-    Untold,
     /// The kernel does not say which sockets are a pair.
     Unpaired,
     /// An end of a pair has lost the other, so that it is none any more.
@@ -123,7 +121,6 @@ impl fmt::Display for Refusal {
                 "too much waits in what was to go to a process at home; once it is read, it can be passed"
             }
             Self::Mixed => "bytes and packets (O_DIRECT) are in the pipe that was to go to a process at home",
-            Self::Untold => "the node's kernel (before Linux 6.5) does not say what kind an event counter is",
             Self::Unpaired => {
                 "the node's kernel does not say which sockets are a socketpair (CONFIG_UNIX_DIAG); sockets with a name (bind, connect) can \
                  be passed"

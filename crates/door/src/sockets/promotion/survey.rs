@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use afield_abi::syscalls::nr;
+use afield_link::open_files::{Info, links};
 
 use super::Refusal;
 use super::repose::Repose;
@@ -370,22 +371,11 @@ fn mapped(maps: &str, pid: u32, things: &[Thing]) -> Vec<Mapping> {
 
 /// Files that an epoll instance watches: number, which of those that stand under that number, events and data.
 pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
-    let text = std::fs::read_to_string(format!("/proc/{leader}/fdinfo/{number}")).unwrap_or_default();
-    let mut targets: Vec<(u32, u32, u32, u64)> = Vec::new();
-    for line in text.lines().filter_map(|line| line.strip_prefix("tfd:")) {
-        let words: Vec<_> = line.split([':', ' ']).filter(|word| !word.is_empty()).collect();
-        let value = |name: &str| {
-            let place = words.iter().position(|word| *word == name)?;
-            u64::from_str_radix(words.get(place + 1)?, 16).ok()
-        };
-        let target = words.first().and_then(|word| word.parse().ok());
-        let (Some(target), Some(events), Some(data)) = (target, value("events"), value("data")) else {
-            continue;
-        };
-        let which = targets.iter().filter(|(earlier, ..)| *earlier == target).count();
-        targets.push((target, which as u32, events as u32, data));
-    }
-    targets
+    let registrations = Info::read(leader, number).unwrap_or_default().registrations();
+    registrations
+        .into_iter()
+        .map(|((number, events, data), which)| (number, which, events, data))
+        .collect()
 }
 
 /// What of the things these epoll instances watch, and whose they are. Each is to be watched by one who has it under the same number as when
@@ -450,17 +440,7 @@ fn watches(
 
 /// A process's descriptors, and what they are called.
 fn descriptors(leader: i32) -> Vec<(u32, Vec<u8>)> {
-    let Ok(entries) = std::fs::read_dir(format!("/proc/{leader}/fd")) else {
-        return Vec::new();
-    };
-    entries
-        .flatten()
-        .filter_map(|entry| {
-            let number = entry.file_name().to_str()?.parse().ok()?;
-            let link = std::fs::read_link(entry.path()).ok()?;
-            Some((number, link.into_os_string().into_encoded_bytes()))
-        })
-        .collect()
+    links(leader).unwrap_or_default()
 }
 
 /// Whether a process has asynchronous input and output (`io_setup`), which may hold files.

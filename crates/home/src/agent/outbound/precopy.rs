@@ -93,9 +93,9 @@ fn try_to_send(
 impl Process {
     /// What the node has to know now, and what notes from now on which pages the process writes.
     fn look_precopy(&self) -> Result<(MovedGuest, Tracking), String> {
-        let image =
+        let mut image =
             capture(&self.held.threads, &self.held.sleepers).map_err(|refusal| refusal.to_string())?;
-        let open = Open::of(self.pid, &[])?;
+        let open = Open::of(self.pid, &[], &mut image)?;
         let inventory = Inventory::of_copies(&open.copies);
         let inventory = inventory.map_err(|error| format!("its descriptors: {error}"))?;
         let (mut guest, directory) = describe(self.pid, &image, (&inventory, 0), &open)?;

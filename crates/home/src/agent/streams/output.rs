@@ -52,10 +52,11 @@ impl Output {
         if flags.contains(OFlags::PATH) || flags & OFlags::RWMODE == OFlags::RDONLY {
             return None;
         }
-        let sort = match FileType::from_raw_mode(rustix::fs::fstat(&file).ok()?.st_mode) {
+        let status = rustix::fs::fstat(&file).ok()?;
+        let sort = match FileType::from_raw_mode(status.st_mode) {
             FileType::Fifo => Sort::Pipe,
             FileType::RegularFile => Sort::File,
-            FileType::CharacterDevice if isatty(&file) => Sort::Terminal,
+            FileType::CharacterDevice if isatty(&file) && !is_alias(status.st_rdev) => Sort::Terminal,
             _ => return None,
         };
         let (file, flags) = match sort {
@@ -135,6 +136,14 @@ impl Output {
         }
         Ok(written)
     }
+}
+
+/// Whether opening a device again gives another terminal: `/dev/tty0`, `/dev/tty`, `/dev/console` and `/dev/ptmx`.
+fn is_alias(device: u64) -> bool {
+    matches!(
+        (rustix::fs::major(device), rustix::fs::minor(device)),
+        (4, 0) | (5, 0..=2)
+    )
 }
 
 /// An open file of one's own for the same: whether the job's waits is for those who have it.

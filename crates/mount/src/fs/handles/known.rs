@@ -18,11 +18,17 @@ use crate::sys::signals;
 /// Most processes that are woken for one object.
 pub(super) const POLLERS_MAX: usize = 64;
 
+/// File status flags that a home object has only at home: the FUSE file that represents it is opened without them.
+const HOME_FLAGS: u32 =
+    (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW) as u32;
+
 /// What the node knows of a home object.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Known {
     /// It has no offset.
     pub(super) stream: bool,
+    /// Those of [`HOME_FLAGS`] that are set.
+    flags: u32,
     /// Where the node's kernel believes the shared offset to be, after the last operation that moved it.
     pub(super) offset: i64,
     /// Several open files here are of it, one for each time that a guest has come with it: none of them knows where the others have moved the offset.
@@ -191,7 +197,7 @@ impl Handles {
         let known = self.get(handle)?;
         Some(Inherited::Handle {
             handle,
-            flags: file.flags as u32,
+            flags: file.flags as u32 | known.flags,
             stream: known.stream,
             offset: file.offset,
             size: known.size,
@@ -210,6 +216,18 @@ impl Handles {
     pub fn map(&self, handle: u64, pid: u32) {
         self.change(handle, |known| known.mapper = pid);
         self.mapped.begin(HANDLE | handle);
+    }
+
+    /// Records those status flags of an object that are in `mask`.
+    pub fn set_flags(&self, handle: u64, flags: u32, mask: u32) {
+        self.change(handle, |known| {
+            known.flags = known.flags & !mask | flags & mask & HOME_FLAGS
+        });
+    }
+
+    /// The status flags of an object that the node's kernel may not know.
+    pub fn home_flags(&self, handle: u64) -> u32 {
+        self.get(handle).map_or(0, |known| known.flags)
     }
 
     /// Home has told the size of a file.

@@ -59,6 +59,8 @@ pub struct Home {
     polled: Mutex<HashSet<u64>>,
     /// Nodes on which locks have been asked for: closing one of their files may drop a lock.
     locked: Mutex<HashSet<u64>>,
+    /// Guests whose descriptors are being replaced.
+    replacing: Mutex<Vec<u32>>,
     /// Open files that are locked as such.
     pub locked_files: LockedFiles,
     /// Locks that are taken before they are asked for.
@@ -83,6 +85,7 @@ impl Home {
             readers: Mutex::default(),
             polled: Mutex::default(),
             locked: Mutex::default(),
+            replacing: Mutex::default(),
             locked_files: LockedFiles::default(),
             early_locks: EarlyLocks::default(),
         }
@@ -188,6 +191,12 @@ impl Home {
     /// Whether a guest may hold a lock on this file.
     pub fn may_be_locked(&self, node: u64) -> bool {
         lock(&self.locked).contains(&node)
+    }
+
+    /// Sets the guests whose descriptors are being replaced. The kernel reports a replacement as a `close`, which would release
+    /// their record locks.
+    pub fn keep_locks_of(&self, pids: Vec<u32>) {
+        *lock(&self.replacing) = pids;
     }
 
     /// Whether a guest may hold a lock, so that home must learn of closed files in good time.
@@ -328,6 +337,8 @@ impl Home {
         }
         self.note(shared, &request);
         let caller = shared.guests.find_inner(request.header.pid);
+        let caller =
+            caller.filter(|(_, pid)| request.opcode != Opcode::Flush || !lock(&self.replacing).contains(pid));
         if dev::has_no_terminal(shared, &request, caller) {
             return Err(libc::ENXIO);
         }

@@ -195,10 +195,13 @@ impl Proc {
         }
         if node == self.root.load(Ordering::Relaxed) {
             let pid = std::str::from_utf8(name).ok()?.parse().ok()?;
-            let is_guest = shared.guests.process(pid) == Some(true);
+            // A guest that arrives reopens its files before it runs.
+            let is_guest = shared.guests.process(pid).is_some();
             return is_guest.then_some(Sought(Target::Known(Known::Directory(pid))));
         }
-        let pid = self.process_of(shared, node)?;
+        let Some(&Known::Directory(pid)) = lock(&self.known).get(&node) else {
+            return None;
+        };
         let file = Merged::named(name)?;
         Some(Sought(Target::Known(Known::File(pid, file))))
     }

@@ -22,8 +22,17 @@ fn compare_open_files(one: (i32, u32), other: (i32, u32)) -> libc::c_long {
 
 /// Whether two threads have one table of descriptors.
 pub fn same_table(one: i32, other: i32) -> bool {
+    compare_tables(one, other) == 0
+}
+
+/// Whether two threads exist and have different descriptor tables.
+pub fn other_table(one: i32, other: i32) -> bool {
+    compare_tables(one, other) > 0
+}
+
+fn compare_tables(one: i32, other: i32) -> libc::c_long {
     // SAFETY: integers only.
-    unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_FILES, 0, 0) == 0 }
+    unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_FILES, 0, 0) }
 }
 
 /// Whether two threads have one memory.

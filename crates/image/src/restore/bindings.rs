@@ -1,0 +1,165 @@
+//! Descriptor state that the kernel binds to the process that sets it up.
+//!
+//! A moved process's descriptors are opened before it has its address space and threads, and often by another process. The
+//! restored process therefore makes these few calls itself.
+
+use serde::{Deserialize, Serialize};
+
+use super::Restore;
+use crate::arch::Call;
+use crate::error::Error;
+use crate::image::Image;
+use crate::injector::Caller;
+
+/// One such piece of state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Binding {
+    /// A file of the process's own directory in `/proc`. Descriptor `number` is the root of `/proc` until the thread with this
+    /// index opens `path` there.
+    ProcFile {
+        number: u32,
+        thread: usize,
+        path: Vec<u8>,
+        flags: u32,
+        offset: u64,
+    },
+    /// A further descriptor of an earlier [`Binding::ProcFile`].
+    Duplicate { number: u32, of: u32, flags: u32 },
+    /// The epoll registration of a signalfd, which reports the signals of the process that has added it.
+    SignalWatch {
+        epoll: u32,
+        registration: (u32, u32, u64),
+    },
+    /// Signal-driven I/O. `owner` is `F_OWNER_TID` or `F_OWNER_PID` if the process is the owner.
+    Signals {
+        number: u32,
+        owner: Option<i32>,
+        signal: i32,
+        flags: u32,
+    },
+}
+
+impl Image {
+    /// Has the restored process reopen `/proc/PID/NAME`. Returns false if the name belongs to a thread that has exited.
+    pub fn bind_proc_file(&mut self, number: u32, name: &str, flags: u32, offset: u64) -> bool {
+        let (thread, path) = match name.strip_prefix("task/") {
+            None => (Some(0), format!("self/{name}")),
+            Some(rest) => {
+                let (id, name) = rest.split_once('/').unwrap_or((rest, "."));
+                let thread = self.threads.iter().position(|thread| id.parse() == Ok(thread.id));
+                (thread, format!("thread-self/{name}"))
+            }
+        };
+        self.bindings.extend(thread.map(|thread| Binding::ProcFile {
+            number,
+            thread,
+            path: path.into_bytes(),
+            flags,
+            offset,
+        }));
+        thread.is_some()
+    }
+
+    /// Has the restored process repeat those registrations of an epoll instance that are for a signalfd.
+    pub fn bind_signal_watches(&mut self, epoll: u32, registrations: &[(u32, u32, u64)], signalfds: &[u32]) {
+        let bound = registrations
+            .iter()
+            .filter(|(number, ..)| signalfds.contains(number));
+        self.bindings
+            .extend(bound.map(|&registration| Binding::SignalWatch { epoll, registration }));
+    }
+}
+
+impl Restore {
+    /// Applies the image's bindings. `callers` are the process's threads, in the image's order.
+    pub(super) fn bind_descriptors(&mut self, callers: &[Caller]) -> Result<(), Error> {
+        const F_SETSIG: u64 = 10;
+        const F_SETOWN_EX: u64 = 15;
+        let scratch = self.scratch();
+        let duplicate = |from: u64, to: u32, flags: u32| {
+            Call::new(
+                libc::SYS_dup3,
+                [from, to.into(), u64::from(flags) & libc::O_CLOEXEC as u64],
+            )
+        };
+        for binding in std::mem::take(&mut self.image.bindings) {
+            let mut calls = Vec::new();
+            let step = match binding {
+                Binding::ProcFile {
+                    number,
+                    thread,
+                    mut path,
+                    flags,
+                    offset,
+                } => {
+                    let caller = callers
+                        .get(thread)
+                        .filter(|_| path.len() < libc::PATH_MAX as usize);
+                    let caller = caller.ok_or(Error::Malformed("file of /proc"))?;
+                    let step = format!("reopening /proc/{}", String::from_utf8_lossy(&path));
+                    path.push(0);
+                    self.write(scratch, &path, &step)?;
+                    let open = Call::new(libc::SYS_openat, [number.into(), scratch, flags.into()]);
+                    let opened = self.injector.must(caller, &step, open)?;
+                    if offset != 0 {
+                        calls.push(Call::new(
+                            libc::SYS_lseek,
+                            [opened, offset, libc::SEEK_SET as u64],
+                        ));
+                    }
+                    calls.extend([
+                        duplicate(opened, number, flags),
+                        Call::new(libc::SYS_close, [opened]),
+                    ]);
+                    step
+                }
+                Binding::Duplicate { number, of, flags } => {
+                    calls.push(duplicate(of.into(), number, flags));
+                    format!("duplicating descriptor {of}")
+                }
+                Binding::SignalWatch {
+                    epoll,
+                    registration: (number, events, data),
+                } => {
+                    let step = format!("adding signalfd {number} to an epoll instance");
+                    let mut event = [0; size_of::<libc::epoll_event>()];
+                    event[..4].copy_from_slice(&events.to_ne_bytes());
+                    event[std::mem::offset_of!(libc::epoll_event, u64)..]
+                        .copy_from_slice(&data.to_ne_bytes());
+                    self.write(scratch, &event, &step)?;
+                    calls.extend([libc::EPOLL_CTL_DEL, libc::EPOLL_CTL_ADD].map(|operation| {
+                        Call::new(
+                            libc::SYS_epoll_ctl,
+                            [epoll.into(), operation as u64, number.into(), scratch],
+                        )
+                    }));
+                    step
+                }
+                Binding::Signals {
+                    number,
+                    owner,
+                    signal,
+                    flags,
+                } => {
+                    let step = format!("restoring the I/O signals of descriptor {number}");
+                    let control =
+                        |command, value| Call::new(libc::SYS_fcntl, [number.into(), command, value]);
+                    if let Some(kind) = owner {
+                        let owner = [kind.to_ne_bytes(), self.leader.inner.to_ne_bytes()];
+                        self.write(scratch, owner.as_flattened(), &step)?;
+                        calls.push(control(F_SETOWN_EX, scratch));
+                    }
+                    calls.extend([
+                        control(F_SETSIG, signal as u64),
+                        control(libc::F_SETFL as u64, flags.into()),
+                    ]);
+                    step
+                }
+            };
+            for call in calls {
+                self.injector.must(&self.caller, &step, call)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! The receiver of an open file's I/O signals.
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+/// `F_OWNER_TID`
+pub const THREAD: i32 = 0;
+/// `F_OWNER_PGRP`
+pub const GROUP: i32 = 2;
+
+/// The results of `F_GETOWN_EX` and `F_GETSIG`.
+#[derive(Debug, Clone, Copy)]
+pub struct Owner {
+    /// `F_OWNER_*`
+    pub kind: i32,
+    /// The id in the caller's pid namespace; 0 if there is no owner.
+    pub id: i32,
+    /// The signal; 0 for a plain `SIGIO`.
+    pub signal: i32,
+}
+
+impl Owner {
+    /// Queries an open file.
+    pub fn of(file: BorrowedFd<'_>) -> io::Result<Self> {
+        const F_GETSIG: i32 = 11;
+        const F_GETOWN_EX: i32 = 16;
+        let mut owner = [0i32; 2];
+        // SAFETY: the first command writes a structure of two `int`s; the second takes no argument.
+        let signal = unsafe {
+            match libc::fcntl(file.as_raw_fd(), F_GETOWN_EX, owner.as_mut_ptr()) {
+                0 => libc::fcntl(file.as_raw_fd(), F_GETSIG),
+                failure => failure,
+            }
+        };
+        let [kind, id] = owner;
+        match signal {
+            0.. => Ok(Self { kind, id, signal }),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+}
