@@ -365,10 +365,20 @@ impl Attempt<'_> {
                 .map_err(|error| before_acceptance(error.into()))?;
         }
         let mut copying = Copying::default();
+        let mut is_queued = false;
         let answer = loop {
-            match next(&channel, &mut incoming).map_err(before_acceptance)? {
+            let message = next(&channel, &mut incoming).map_err(|error| match is_queued {
+                // Another agent would put the job back into the batch queue that this one has just left.
+                true => RunError::Refused(format!(
+                    "node {}: the agent ended while the job was waiting",
+                    self.job.place_name
+                )),
+                false => before_acceptance(error),
+            });
+            match message? {
                 ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
                 ToDeputy::Notice(text) => {
+                    is_queued = true;
                     // Standard error may be closed.
                     let _ = writeln!(std::io::stderr(), "afield: {text}");
                 }
