@@ -1,34 +1,23 @@
 //! The handshake: both sides show their raw public keys and prove that they have them.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{
-    AlwaysResolvesClientRawPublicKeys, ClientConnectionData, Resumption, UnbufferedClientConnection,
-};
+use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
-use rustls::kernel::KernelConnection;
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{
-    AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage, ServerConnectionData,
-    UnbufferedServerConnection,
-};
-use rustls::unbuffered::{ConnectionState, UnbufferedStatus};
+use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::version::TLS13;
 use rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ExtractedSecrets, PeerIncompatible,
-    ServerConfig, SignatureScheme,
+    ClientConfig, ClientConnection, Connection, DigitallySignedStruct, DistinguishedName, Error,
+    PeerIncompatible, ServerConfig, ServerConnection, SignatureScheme,
 };
 
-use super::record::{Keys, Opener, Sealer};
 use super::{Fingerprint, Identity, SecureError};
-
-/// Most bytes of a handshake that are held at a time. Real ones have less than two thousand.
-const HELD_BYTES_MAX: usize = 64 << 10;
 
 /// A connection after the handshake.
 #[derive(Debug)]
@@ -37,10 +26,8 @@ pub struct Secured {
     pub socket: TcpStream,
     /// The other side's key.
     pub peer: Fingerprint,
-    /// Makes records of what is to be sent.
-    pub sealer: Sealer,
-    /// Reads records.
-    pub opener: Opener,
+    /// The TLS state, including data that arrived with the end of the handshake.
+    pub(super) tls: Connection,
 }
 
 /// AES first: every machine that this program runs on has instructions for it.
@@ -195,12 +182,10 @@ pub fn connect(
         ))));
     config.resumption = Resumption::disabled();
     config.enable_sni = false;
-    config.enable_secret_extraction = true;
     // Nobody looks at the name: the key says who it is.
     let name = ServerName::try_from("node.invalid").map_err(|_| Error::General("name".to_owned()))?;
-    let mut connection = Client(UnbufferedClientConnection::new(Arc::new(config), name)?);
-    let mut wire = Wire::new(socket, deadline);
-    let outcome = shake(&mut connection, &mut wire);
+    let mut tls = Connection::from(ClientConnection::new(Arc::new(config), name)?);
+    let outcome = handshake(&mut tls, &socket, deadline);
     let seen = *seen.lock().unwrap_or_else(PoisonError::into_inner);
     if let (Some(expected), Some(found)) = (expected, seen)
         && expected != found
@@ -209,8 +194,7 @@ pub fn connect(
     }
     outcome?;
     let peer = seen.ok_or(Error::NoCertificatesPresented)?;
-    let (secrets, kernel) = connection.0.dangerous_into_kernel_connection()?;
-    wire.finish(peer, secrets, Box::new(kernel))
+    Ok(Secured { socket, peer, tls })
 }
 
 /// Does the node's part. Any key will do, for the caller to look at. The whole ends at `deadline`.
@@ -230,216 +214,49 @@ pub fn accept(socket: TcpStream, identity: &Identity, deadline: Instant) -> Resu
         ))));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    config.enable_secret_extraction = true;
-    let mut connection = Server(UnbufferedServerConnection::new(Arc::new(config))?);
-    let mut wire = Wire::new(socket, deadline);
-    shake(&mut connection, &mut wire)?;
+    let mut tls = Connection::from(ServerConnection::new(Arc::new(config))?);
+    handshake(&mut tls, &socket, deadline)?;
     let peer = seen
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .ok_or(Error::NoCertificatesPresented)?;
-    let (secrets, kernel) = connection.0.dangerous_into_kernel_connection()?;
-    wire.finish(peer, secrets, Box::new(kernel))
+    Ok(Secured { socket, peer, tls })
 }
 
-/// What both roles of rustls's connections have in common.
-trait Handshake {
-    type Data;
-    fn process<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
-}
-
-struct Client(UnbufferedClientConnection);
-struct Server(UnbufferedServerConnection);
-
-impl Handshake for Client {
-    type Data = ClientConnectionData;
-    fn process<'c, 'i>(
-        &'c mut self,
-        incoming: &'i mut [u8],
-    ) -> UnbufferedStatus<'c, 'i, ClientConnectionData> {
-        self.0.process_tls_records(incoming)
-    }
-}
-
-impl Handshake for Server {
-    type Data = ServerConnectionData;
-    fn process<'c, 'i>(
-        &'c mut self,
-        incoming: &'i mut [u8],
-    ) -> UnbufferedStatus<'c, 'i, ServerConnectionData> {
-        self.0.process_tls_records(incoming)
-    }
-}
-
-impl Keys for KernelConnection<ClientConnectionData> {
-    fn next_to_send(&mut self) -> Result<(u64, rustls::ConnectionTrafficSecrets), Error> {
-        self.update_tx_secret()
-    }
-    fn next_to_receive(&mut self) -> Result<(u64, rustls::ConnectionTrafficSecrets), Error> {
-        self.update_rx_secret()
-    }
-}
-
-impl Keys for KernelConnection<ServerConnectionData> {
-    fn next_to_send(&mut self) -> Result<(u64, rustls::ConnectionTrafficSecrets), Error> {
-        self.update_tx_secret()
-    }
-    fn next_to_receive(&mut self) -> Result<(u64, rustls::ConnectionTrafficSecrets), Error> {
-        self.update_rx_secret()
-    }
-}
-
-/// The socket during the handshake, with what has come and what is to go.
-struct Wire {
-    socket: TcpStream,
-    deadline: Instant,
-    /// Records that have not been processed.
-    incoming: Vec<u8>,
-    outgoing: Vec<u8>,
-    /// What the peer has said already, decrypted.
-    early: Vec<u8>,
-}
-
-impl Wire {
-    fn new(socket: TcpStream, deadline: Instant) -> Self {
-        Self {
-            socket,
-            deadline,
-            incoming: Vec::new(),
-            outgoing: Vec::new(),
-            early: Vec::new(),
+/// Runs the handshake to its end. rustls limits the size of handshake messages.
+fn handshake(tls: &mut Connection, mut socket: &TcpStream, deadline: Instant) -> Result<(), SecureError> {
+    while tls.is_handshaking() || tls.wants_write() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Err(SecureError::Timeout);
+        }
+        socket.set_read_timeout(Some(remaining))?;
+        socket.set_write_timeout(Some(remaining))?;
+        if tls.wants_write() {
+            send_pending(tls, socket).map_err(classify)?;
+        } else if tls.read_tls(&mut socket).map_err(classify)? == 0 {
+            return Err(SecureError::Closed);
+        } else if let Err(error) = tls.process_new_packets() {
+            // The alert gives the peer the reason, if it is still connected.
+            let _ = send_pending(tls, socket);
+            return Err(error.into());
         }
     }
-
-    fn left(&self) -> Result<Duration, SecureError> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            Err(SecureError::Timeout)
-        } else {
-            Ok(left)
-        }
-    }
-
-    fn read(&mut self) -> Result<(), SecureError> {
-        if self.incoming.len() >= HELD_BYTES_MAX {
-            return Err(Error::General("a handshake that is too long".to_owned()).into());
-        }
-        let mut bytes = [0; 4096];
-        self.socket.set_read_timeout(Some(self.left()?))?;
-        match (&self.socket).read(&mut bytes) {
-            Ok(0) => Err(SecureError::Closed),
-            Ok(count) => {
-                self.incoming.extend_from_slice(&bytes[..count]);
-                Ok(())
-            }
-            Err(error) => Err(interpreted(error)),
-        }
-    }
-
-    fn flush(&mut self) -> Result<(), SecureError> {
-        self.socket.set_write_timeout(Some(self.left()?))?;
-        let written = (&self.socket).write_all(&self.outgoing).map_err(interpreted);
-        self.outgoing.clear();
-        written
-    }
-
-    fn finish(
-        self,
-        peer: Fingerprint,
-        secrets: ExtractedSecrets,
-        keys: Box<dyn Keys>,
-    ) -> Result<Secured, SecureError> {
-        self.socket.set_read_timeout(None)?;
-        self.socket.set_write_timeout(None)?;
-        let keys = Arc::new(Mutex::new(keys));
-        Ok(Secured {
-            sealer: Sealer::new(secrets.tx, Arc::clone(&keys))?,
-            opener: Opener::new(secrets.rx, keys, &self.early, &self.incoming)?,
-            socket: self.socket,
-            peer,
-        })
-    }
+    socket.set_read_timeout(None)?;
+    Ok(socket.set_write_timeout(None)?)
 }
 
-fn interpreted(error: io::Error) -> SecureError {
+/// Sends the queued records from one buffer, because a vectored write to a `TcpStream` can raise `SIGPIPE`.
+fn send_pending(tls: &mut Connection, mut socket: &TcpStream) -> io::Result<()> {
+    let mut records = Vec::new();
+    tls.write_tls(&mut records)?;
+    socket.write_all(&records)
+}
+
+fn classify(error: io::Error) -> SecureError {
     match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => SecureError::Timeout,
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => SecureError::Closed,
         _ => SecureError::Io(error),
-    }
-}
-
-/// Does the handshake to its end.
-fn shake<H: Handshake>(connection: &mut H, wire: &mut Wire) -> Result<(), SecureError> {
-    loop {
-        let mut incoming = std::mem::take(&mut wire.incoming);
-        let UnbufferedStatus { discard, state } = connection.process(&mut incoming);
-        let mut wants = Wants::Nothing;
-        match state {
-            Err(error) => {
-                say_why(connection, &mut incoming[discard..], wire);
-                return Err(error.into());
-            }
-            Ok(ConnectionState::EncodeTlsData(mut data)) => encode(&mut data, wire)?,
-            Ok(ConnectionState::TransmitTlsData(data)) => {
-                wire.flush()?;
-                data.done();
-            }
-            Ok(ConnectionState::BlockedHandshake) => wants = Wants::More,
-            Ok(ConnectionState::ReadTraffic(mut traffic)) => {
-                while let Some(record) = traffic.next_record() {
-                    wire.early.extend_from_slice(record?.payload);
-                }
-            }
-            Ok(ConnectionState::WriteTraffic(_)) => wants = Wants::Done,
-            Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => return Err(SecureError::Closed),
-            Ok(_) => return Err(Error::General("an unknown step of the handshake".to_owned()).into()),
-        }
-        incoming.drain(..discard);
-        wire.incoming = incoming;
-        match wants {
-            Wants::Nothing => {}
-            Wants::More => wire.read()?,
-            Wants::Done => return Ok(()),
-        }
-    }
-}
-
-enum Wants {
-    Nothing,
-    More,
-    Done,
-}
-
-fn encode<Data>(
-    data: &mut rustls::unbuffered::EncodeTlsData<'_, Data>,
-    wire: &mut Wire,
-) -> Result<(), SecureError> {
-    use rustls::unbuffered::{EncodeError, InsufficientSizeError};
-    let start = wire.outgoing.len();
-    let mut room = 4096;
-    loop {
-        wire.outgoing.resize(start + room, 0);
-        match data.encode(&mut wire.outgoing[start..]) {
-            Ok(count) => {
-                wire.outgoing.truncate(start + count);
-                return Ok(());
-            }
-            Err(EncodeError::InsufficientSize(InsufficientSizeError { required_size })) => {
-                room = required_size
-            }
-            Err(EncodeError::AlreadyEncoded) => {
-                return Err(Error::General("a handshake record was to be made twice".to_owned()).into());
-            }
-        }
-    }
-}
-
-/// Sends the alert, so that the other side need not guess; it may be gone already.
-fn say_why<H: Handshake>(connection: &mut H, incoming: &mut [u8], wire: &mut Wire) {
-    if let Ok(ConnectionState::EncodeTlsData(mut alert)) = connection.process(incoming).state
-        && encode(&mut alert, wire).is_ok()
-    {
-        let _ = wire.flush();
     }
 }

@@ -3,21 +3,18 @@
 //! * [`files`]: files that only their owner may change, or even read.
 //! * [`identity`]: this machine's key, and the fingerprints by which keys are known.
 //! * [`handshake`]: from a connected socket to a [`Secured`] one, by rustls.
-//! * [`record`]: TLS records afterwards, as two halves which share nothing that is used often.
-//! * [`stream`]: both halves as the stream that a link runs over.
+//! * [`stream`]: the encrypted stream that a link runs over.
 //!
 //! A home pins the key of its node, so that a wrong node learns nothing but the home's public key. A node lets every key
 //! finish the handshake, which proves that the home has it, and then looks whether the key is admitted: so it can say why
 //! not. Nothing else that such a home sends is looked at.
-//!
-//! After rustls's handshake the records are this program's own: each direction has its key, so a reading and a writing thread share no lock. A
-//! frame is one record as long as it fits, records are decrypted in place, and keys are renewed (`key_update`) after 2^23 records.
 
 pub mod files;
 pub mod handshake;
 pub mod identity;
-pub mod record;
 pub mod stream;
+#[cfg(test)]
+mod tests;
 
 pub use handshake::{Secured, accept, connect};
 pub use identity::{Fingerprint, Identity};

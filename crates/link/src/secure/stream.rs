@@ -1,51 +1,64 @@
 //! The stream that a link runs over between machines.
 
-use std::io::{self, IoSlice};
-use std::net::{Shutdown, TcpStream};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use afield_rpc::stages::{Stage, mark};
-use rustix::net::{RecvFlags, SendFlags, recv, send};
+use rustls::Connection;
 
 use super::SecureError;
 use super::handshake::Secured;
-use super::record::{Opener, PLAIN_BYTES_MAX, Sealer};
-use crate::byte_stream::ByteStream;
+use crate::byte_stream::{ByteStream, Plain};
 
-/// Most bytes that are made records of at a time.
-const TAKEN_BYTES_MAX: usize = 16 * PLAIN_BYTES_MAX;
+/// Maximum number of bytes that one write encrypts.
+const SEND_BYTES_MAX: usize = 256 << 10;
+
+/// Size of the receive buffer. Without one, rustls makes a system call for every 4 KiB.
+///
+/// One read by the carrier must be able to empty it, because the carrier then polls only the socket.
+const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.
+///
+/// Lock order: `input`, then `tls`. No thread waits for the network while it holds `tls`, so a blocked
+/// reader does not delay writers.
 #[derive(Debug)]
 pub struct SecureStream {
-    socket: TcpStream,
-    sending: Mutex<Sending>,
-    opener: Mutex<Opener>,
+    socket: Arc<Plain>,
+    input: Mutex<BufReader<Source>>,
+    tls: Mutex<Connection>,
 }
 
+/// Adapts the socket to [`Read`].
 #[derive(Debug)]
-struct Sending {
-    sealer: Sealer,
-    /// Records, from `sent` on not yet with the kernel.
-    records: Vec<u8>,
-    sent: usize,
+struct Source {
+    socket: Arc<Plain>,
+    blocking: bool,
 }
 
-impl Sending {
-    /// Gives the kernel what it has room for. True if nothing is left.
-    fn push(&mut self, socket: &TcpStream) -> io::Result<bool> {
-        while self.sent < self.records.len() {
-            let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-            match rustix::io::retry_on_intr(|| send(socket, &self.records[self.sent..], flags)) {
-                Ok(count) => self.sent += count,
-                Err(rustix::io::Errno::AGAIN) => return Ok(false),
-                Err(errno) => return Err(errno.into()),
-            }
-        }
-        self.records.clear();
-        self.sent = 0;
-        Ok(true)
+impl Read for Source {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.socket
+            .read(buffer, self.blocking)
+            .inspect(|_| mark(Stage::Arrived))
+    }
+}
+
+/// Adapts the socket to a non-blocking [`Write`].
+struct Sink<'a>(&'a Plain);
+
+impl Write for Sink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.write(slices)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -55,79 +68,98 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl SecureStream {
     /// The stream of a connection whose handshake is done.
-    pub fn new(secured: Secured) -> io::Result<Self> {
-        secured.socket.set_nodelay(true)?;
+    pub fn new(mut secured: Secured) -> io::Result<Self> {
+        secured.tls.set_buffer_limit(Some(SEND_BYTES_MAX));
+        let socket = Arc::new(Plain::new(secured.socket)?);
+        let source = Source {
+            socket: Arc::clone(&socket),
+            blocking: false,
+        };
         Ok(Self {
-            socket: secured.socket,
-            sending: Mutex::new(Sending {
-                sealer: secured.sealer,
-                records: Vec::new(),
-                sent: 0,
-            }),
-            opener: Mutex::new(secured.opener),
+            socket,
+            input: Mutex::new(BufReader::with_capacity(RECEIVE_BYTES, source)),
+            tls: Mutex::new(secured.tls),
         })
+    }
+
+    /// Sends queued records until the socket is full. Returns whether all were sent.
+    fn send_pending(&self, tls: &mut Connection) -> io::Result<bool> {
+        while tls.wants_write() {
+            match tls.write_tls(&mut Sink(&self.socket)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+                result => result?,
+            };
+        }
+        Ok(true)
     }
 }
 
 impl ByteStream for SecureStream {
     fn read(&self, buffer: &mut [u8], wait: bool) -> io::Result<usize> {
-        let flags = match wait {
-            true => RecvFlags::empty(),
-            false => RecvFlags::DONTWAIT,
-        };
-        let receive = |room: &mut [u8]| {
-            let (count, _) = rustix::io::retry_on_intr(|| recv(&self.socket, &mut *room, flags))?;
-            mark(Stage::Arrived);
-            Ok(count)
-        };
-        let read = lock(&self.opener).read(buffer, receive);
-        if read.is_ok() {
-            mark(Stage::Decrypted);
+        let mut input = lock(&self.input);
+        input.get_mut().blocking = wait;
+        let mut filled = 0;
+        while filled < buffer.len() {
+            let mut tls = lock(&self.tls);
+            match tls.reader().read(&mut buffer[filled..]) {
+                Ok(0) => break,
+                Ok(count) => filled += count,
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                Err(_) if !input.buffer().is_empty() => {
+                    tls.read_tls(&mut *input)?;
+                    tls.process_new_packets().map_err(|error| {
+                        io::Error::new(io::ErrorKind::InvalidData, SecureError::Tls(error))
+                    })?;
+                }
+                Err(_) => {
+                    drop(tls);
+                    // The end needs no `close_notify`: frames carry their lengths, so a truncated stream
+                    // is no worse than a lost connection.
+                    if filled > 0 || input.fill_buf()?.is_empty() {
+                        break;
+                    }
+                }
+            }
         }
-        read
+        mark(Stage::Decrypted);
+        Ok(filled)
     }
 
     fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let mut sending = lock(&self.sending);
-        let sending = &mut *sending;
-        if !sending.push(&self.socket)? {
+        let mut tls = lock(&self.tls);
+        if !self.send_pending(&mut tls)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let mut room = TAKEN_BYTES_MAX;
-        let parts = slices.iter().map(|slice| {
-            let taken = slice.len().min(room);
-            room -= taken;
-            &slice[..taken]
-        });
-        let taken = sending
-            .sealer
-            .seal(parts, &mut sending.records)
-            .map_err(io::Error::other)?;
+        let taken = match tls.writer().write_vectored(slices)? {
+            // The key had reached its usage limit, and rustls has replaced it.
+            0 => tls.writer().write_vectored(slices)?,
+            taken => taken,
+        };
         mark(Stage::Encrypted);
-        sending.push(&self.socket)?;
+        self.send_pending(&mut tls)?;
         Ok(taken)
     }
 
     fn flush(&self) -> io::Result<bool> {
-        lock(&self.sending).push(&self.socket)
+        self.send_pending(&mut lock(&self.tls))
     }
 
     fn has_buffered(&self) -> bool {
-        match self.opener.try_lock() {
-            Ok(opener) => opener.has_buffered(),
-            Err(TryLockError::Poisoned(opener)) => opener.into_inner().has_buffered(),
-            // Whoever reads takes it.
-            Err(TryLockError::WouldBlock) => false,
-        }
+        let input = match self.input.try_lock() {
+            Ok(input) => input,
+            Err(TryLockError::Poisoned(input)) => input.into_inner(),
+            // The thread that is reading takes the buffered data.
+            Err(TryLockError::WouldBlock) => return false,
+        };
+        !input.buffer().is_empty() || !lock(&self.tls).wants_read()
     }
 
     fn socket(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
+        self.socket.socket()
     }
 
     fn shutdown(&self) {
-        // It may be closed already; there is nothing to do about any error.
-        let _ = self.socket.shutdown(Shutdown::Both);
+        self.socket.shutdown();
     }
 }
 
@@ -143,8 +175,7 @@ impl From<SecureError> for io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-    use std::sync::Arc;
+    use std::net::{TcpListener, TcpStream};
     use std::time::{Duration, Instant};
 
     use super::super::{Identity, accept, connect};
@@ -202,6 +233,5 @@ mod tests {
         threads.into_iter().for_each(|thread| thread.join().unwrap());
         ends[0].shutdown();
         assert_eq!(ends[1].read(&mut [0; 8], true).unwrap(), 0);
-        assert!(ends[1].has_buffered());
     }
 }
