@@ -81,9 +81,9 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// True if it has the flag.
+    /// Whether the line has this flag. The second word is never a flag: it is a name or a value.
     pub fn has(self, flag: &str) -> bool {
-        self.words().skip(1).any(|word| word == flag)
+        self.words().skip(2).any(|word| word == flag)
     }
 
     /// The value of a key.

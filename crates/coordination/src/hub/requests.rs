@@ -339,7 +339,9 @@ impl Hub {
         if !self.names.has_room() {
             return Err(Refusal::Limit("watches"));
         }
-        let watch = line.has("watch");
+        // A query by id or pid has no name, so its flag may stand in the name's place.
+        let is_named = matches!(query, Query::Key(..));
+        let watch = line.has("watch") || !is_named && line.name().is_ok_and(|word| word == "watch");
         let ticket = self.ask(connection, id, What::Find { query, until, watch });
         self.finding.insert(ticket);
         Ok(())

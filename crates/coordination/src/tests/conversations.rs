@@ -74,6 +74,16 @@ impl Room {
 const NOBODY: [&str; 0] = [];
 
 #[test]
+fn a_name_is_not_taken_for_a_flag() {
+    let mut room = Room::new(2);
+    assert_eq!(room.says(1, "lock shared"), ["1: granted token=1"]);
+    assert_eq!(room.says(2, "lock shared wait=0"), ["2: timeout"]);
+    assert_eq!(room.says(1, "unlock shared"), ["1: ok"]);
+    assert_eq!(room.says(1, "lock shared shared"), ["1: granted token=2"]);
+    assert_eq!(room.says(2, "lock shared shared"), ["2: granted token=3"]);
+}
+
+#[test]
 fn locks_go_round_in_turn() {
     let mut room = Room::new(5);
     assert_eq!(room.says(1, "lock a id=x"), ["1: granted token=1 id=x"]);
