@@ -20,6 +20,7 @@ mod in_place;
 mod jobs;
 mod languages;
 mod link_faults;
+mod moved_groups;
 mod moved_programs;
 mod moving;
 mod moving_faults;

@@ -11,10 +11,8 @@ if rest:
     chance = random.Random(int(os.environ['SEED']))
     places = ['home', rest[rest.index('--on') + 1], 'node2', 'node3']
     here = places[1]
-    for left in reversed(range(int(count))):
-        # Processes at home that share memory stay there.
-        there = ['home'] if '--tree' in flags and not left else places['--tree' in flags:]
-        here = chance.choice([place for place in there if place != here])
+    for _ in range(int(count)):
+        here = chance.choice([place for place in places if place != here])
         time.sleep(chance.random() * float(os.environ.get('PAUSE', '0.05')))
         moved = subprocess.run([afield, 'move', pid, here, *flags], capture_output=True, text=True)
         if moved.returncode:

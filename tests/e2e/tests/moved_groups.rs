@@ -1,0 +1,222 @@
+//! Programs whose processes share memory. Each starts at home, takes all three routes at random moments, and survives the end of its node.
+
+use afield_e2e::{Arena, Case, Ended, Mode, Place, Random, check_with, far_cases, rounds};
+
+/// `tour.py PID` waits for the file `begun`, moves a process, drains its last node, and creates `enough`. Natively it moves nothing.
+const TOUR: &str = r"
+import os, random, select, signal, subprocess, sys, time
+afield, *rest = os.environ['AF'].split() or ['']
+pid = sys.argv[1]
+while not os.path.exists('begun'): time.sleep(0.02)
+try:
+    if rest:
+        chance = random.Random(int(os.environ['SEED']))
+        nodes = [rest[rest.index('--on') + 1], 'node2']
+        tours = [chance.sample(nodes, 2) + ['home'] for _ in range(int(os.environ['TOURS']))]
+        for place in sum(tours, []) + ['node2']:
+            time.sleep(chance.random() * 0.2)
+            subprocess.run([afield, 'move', pid, place], stdout=subprocess.DEVNULL, check=True)
+        node = os.pidfd_open(int(open(os.environ['XDG_CONFIG_HOME'] + '/node2.pid').read()))
+        signal.pidfd_send_signal(node, signal.SIGTERM)
+        select.select([node], [], [])
+finally:
+    open('enough', 'w').close()
+";
+
+/// `rounds()` counts until the tour is over, and then once more.
+const PRELUDE: &str = r"
+import itertools, os, sys
+def rounds():
+    for count in itertools.count():
+        is_last = os.path.exists('enough')
+        yield count
+        open('begun', 'w').close()
+        if is_last: return
+";
+
+/// `start` runs a program in the background and sets `p` to the process that is moved.
+fn tour(name: &str, start: &str, (file, text): (&str, &str), tools: &[&'static str]) {
+    let (seed, tours) = (Random::seeded(name).number(), rounds(1, 20));
+    let script =
+        format!("export AF SEED={seed} TOURS={tours}; {start}; python3 tour.py $p; wait $!; echo $?");
+    let case = Case::home_bash(&script)
+        .setup(&format!(
+            "cat > tour.py <<'END'\n{TOUR}\nEND\ncat > {file} <<'END'\n{text}\nEND\n"
+        ))
+        .tools(&["python3"])
+        .tools(tools)
+        .seconds(rounds(120, 1800));
+    let prepare = |arena: &mut Arena| {
+        arena.start_more_nodes(1);
+        std::fs::write(arena.config().join("node2.pid"), arena.node_pids()[1].to_string()).unwrap();
+    };
+    check_with(name, &case, Mode::of_case(Place::Tcp, true), prepare, |_| {
+        Vec::new()
+    });
+}
+
+fn python(name: &str, program: &str, argument: &str, modules: &[&'static str]) {
+    let start = format!("python3 program.py {argument} & p=$!");
+    tour(
+        name,
+        &start,
+        ("program.py", &format!("{PRELUDE}{program}")),
+        modules,
+    );
+}
+
+const TQDM: &str = "/usr/lib/python3/dist-packages/tqdm";
+
+/// Workers count in a shared value. They are replaced from time to time, so new ones open the semaphores and map the value after a move.
+const POOL: &str = r"
+import multiprocessing, time, tqdm
+def begin(value):
+    global calls; calls = value
+def square(n):
+    with calls.get_lock(): calls.value += 1
+    time.sleep(0.01)
+    return n * n
+if __name__ == '__main__':
+    multiprocessing.set_start_method(sys.argv[1])
+    calls = multiprocessing.Value('q')
+    with multiprocessing.Pool(2, begin, (calls,), maxtasksperchild=15) as pool, open(os.devnull, 'w') as bar:
+        for count in rounds():
+            total = sum(tqdm.tqdm(pool.imap_unordered(square, range(20)), total=20, file=bar))
+            assert (total, calls.value) == (2470, 20 * count + 20), (total, calls.value, count)
+    print(total)";
+
+#[test]
+fn pool_by_fork() {
+    python("pool_by_fork", POOL, "fork", &[TQDM]);
+}
+
+#[test]
+fn pool_by_spawn() {
+    python("pool_by_spawn", POOL, "spawn", &[TQDM]);
+}
+
+#[test]
+#[ignore = "long run"]
+fn pool_by_fork_server() {
+    python("pool_by_fork_server", POOL, "forkserver", &[TQDM]);
+}
+
+/// joblib passes a large array as a mapped file in `/dev/shm`.
+const JOBLIB: &str = r"
+import joblib, numpy
+data = numpy.arange(300000)
+with joblib.Parallel(n_jobs=2) as parallel:
+    for _ in rounds():
+        total = sum(parallel(joblib.delayed(lambda data, n: int(data[n::8].sum()))(data, n) for n in range(8)))
+        assert total == data.sum()
+print(total)";
+
+#[test]
+#[ignore = "long run"]
+fn joblib() {
+    let modules = [
+        "/usr/lib/python3/dist-packages/joblib",
+        "/usr/lib/python3/dist-packages/numpy",
+    ];
+    python("joblib", JOBLIB, "", &modules);
+}
+
+/// Batches travel as in PyTorch's data loader: a worker fills a removed file in `/dev/shm` and passes its descriptor.
+const LOADER: &str = r"
+import mmap, multiprocessing, multiprocessing.reduction, tempfile
+tasks, batches = multiprocessing.Queue(), multiprocessing.Queue()
+def contents(n): return b'%8d' % n * 8192
+def load():
+    for n in iter(tasks.get, None):
+        file, name = tempfile.mkstemp(dir='/dev/shm'); os.unlink(name); os.ftruncate(file, 65536)
+        batch = mmap.mmap(file, 0); batch[:] = contents(n)
+        batches.put((n, multiprocessing.reduction.DupFd(file))); os.close(file)
+workers = [multiprocessing.Process(target=load) for _ in range(2)]
+for worker in workers: worker.start()
+for count in rounds():
+    kept = []
+    for n in range(4): tasks.put(4 * count + n)
+    for _ in range(4):
+        n, file = batches.get(); file = file.detach(); kept.append((n, mmap.mmap(file, 0))); os.close(file)
+    assert all(batch[:] == contents(n) for n, batch in kept)
+for worker in workers: tasks.put(None)
+for worker in workers: worker.join(); print(worker.exitcode)";
+
+#[test]
+fn data_loader() {
+    python("data_loader", LOADER, "", &[]);
+}
+
+/// Small messages pass through the ranks' shared segments, and large ones by `process_vm_readv`.
+const RANKS: &str = r#"
+#include <mpi.h>
+#include <stdio.h>
+#include <unistd.h>
+enum { COUNT = 50000 };
+static long own[COUNT], sum[COUNT];
+int main(void) {
+    int rank, is_last = 0, wrong = 0;
+    MPI_Init(NULL, NULL);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    if (rank == 1) {
+        FILE *file = fopen("begun", "w");
+        fprintf(file, "%d", getpid());
+        fclose(file);
+    }
+    for (long round = 0; !is_last; round++) {
+        is_last = !access("enough", F_OK);
+        MPI_Bcast(&is_last, 1, MPI_INT, 0, MPI_COMM_WORLD);
+        for (int i = 0; i < COUNT; i++) own[i] = round + i + rank;
+        MPI_Allreduce(own, sum, COUNT, MPI_LONG, MPI_SUM, MPI_COMM_WORLD);
+        for (int i = 0; i < COUNT; i++) wrong += sum[i] != 2 * (round + i) + 1;
+        usleep(5000);
+    }
+    printf("wrong: %d\n", wrong);
+    return MPI_Finalize();
+}"#;
+
+#[test]
+fn mpi_ranks() {
+    let start = "mpicc ranks.c -o ranks || exit
+        mpirun --allow-run-as-root --oversubscribe --mca mpi_yield_when_idle 1 -n 2 ./ranks &
+        until [ -s begun ]; do sleep 0.02; done; p=$(cat begun); : > begun";
+    tour("mpi_ranks", start, ("ranks.c", RANKS), &["mpicc", "mpirun"]);
+}
+
+far_cases! {
+    children_unshare: Case::program("harness").arguments(&["unshare"]);
+    child_is_traced: Case::program("harness").arguments(&["traceme"]);
+    parent_attaches: Case::program("harness").arguments(&["attach"]);
+}
+
+#[test]
+fn verbose_names_the_member_that_cannot_come_home() {
+    let mode = Mode::of_case(Place::Tcp, true);
+    if !mode.is_wanted("verbose_names_the_member_that_cannot_come_home") {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.install_program("harness");
+    arena.start_node();
+    let program = arena.bin().join("harness").display().to_string();
+    let outcome = arena.run(&arena.afield(&[
+        "run",
+        "-v",
+        "--on",
+        &arena.node_address(),
+        "--",
+        &program,
+        "pinned",
+    ]));
+    let said = outcome.output() + &outcome.message();
+    assert_eq!(outcome.ended, Ended::Exit(0), "{said}");
+    for part in [
+        "cannot come home for unshare",
+        "(harness), with which it shares memory",
+        "System V",
+        "results: 1",
+    ] {
+        assert!(said.contains(part), "{said}");
+    }
+    arena.expect_clean();
+}
