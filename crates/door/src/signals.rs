@@ -105,6 +105,7 @@ impl Door {
         if target <= 0 || is_homes(signal) || !is_here {
             return false;
         }
+        self.expect_queued(notification, target as u32);
         self.signal_natively(notification.id, target as u32);
         true
     }
@@ -128,6 +129,7 @@ impl Door {
         match self.doors.mount.guests.find_inner(target) {
             Some((_, owner)) if number != nr::TKILL && owner != arguments[0] as u32 => Err(libc::ESRCH),
             Some((_, owner)) if owner == pid || !is_homes(signal) => {
+                self.expect_queued(notification, owner);
                 self.signal_natively(notification.id, owner);
                 Ok(Verdict::Later)
             }
@@ -139,6 +141,21 @@ impl Door {
             }
             None if number != nr::TKILL && arguments[0] as u32 == pid => Err(libc::ESRCH),
             None => self.forward(notification, tid, pid, number, arguments, Then::Answer),
+        }
+    }
+
+    /// Tells the tracer of the siginfo that a guest is about to queue.
+    fn expect_queued(&self, notification: &Notification, target: u32) {
+        let (signal, address) = match (notification.number as u32, notification.arguments) {
+            (nr::RT_SIGQUEUEINFO, [_, signal, address, ..])
+            | (nr::RT_TGSIGQUEUEINFO, [_, _, signal, address, ..]) => (signal, address),
+            _ => return,
+        };
+        let mut info = [0; 128];
+        if memory::read(notification.tid as i32, address, &mut info).is_ok() {
+            // The kernel overwrites `si_signo`.
+            info[..4].copy_from_slice(&(signal as i32).to_ne_bytes());
+            self.doors.tracer.expect_signal(target, &info);
         }
     }
 

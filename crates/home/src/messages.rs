@@ -343,6 +343,8 @@ pub enum ToDeputy {
     Stop {
         /// The signal.
         signal: u32,
+        /// The pid that may trace the stopped deputy, to move its guest.
+        agent: u32,
     },
     /// What a child, which is about to end, has used with all whom it has waited for.
     ChildUsage {
@@ -541,7 +543,7 @@ pub enum FromDeputy {
         pid: u32,
     },
     /// Answer to [`ToDeputy::Return`]: everything is there, or why not. A child of this pid can show that the program can be made of it; with the descriptor of a channel to it.
-    Prepared(Result<u32, String>),
+    Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Answer to [`ToDeputy::Finish`].
     Done,
     /// Something odd for the agent's log.

@@ -2,19 +2,23 @@
 
 use std::fs::File;
 
+use afield_abi::state::process as rows;
 use afield_plain::Plain;
 
 use crate::arch::{self, Call, ExtendedState, Registers};
+use crate::credentials::Ids;
 use crate::error::{Error, Refusal, Step};
-use crate::image::{Disposition, Image, SIGNALS_MAX, Signal, Thread, ThreadId};
+use crate::image::{
+    ADDRESS_END, Disposition, Image, PAGE_BYTES, SIGNALS_MAX, Signal, Thread, ThreadId, Timer,
+};
 use crate::injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, succeeded};
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
 use crate::origin::{self, Origin};
-use crate::pages;
 use crate::procfs::{self, Status};
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 use crate::waits::{self, Sleepers};
+use crate::{checks, pages, settings};
 
 /// `MEMBARRIER_CMD_GET_REGISTRATIONS`
 const BARRIER_REGISTRATIONS: u64 = 1 << 9;
@@ -48,6 +52,7 @@ struct Frozen {
 pub fn capture(threads: &[ThreadId], sleepers: &Sleepers) -> Result<Image, Error> {
     let leader = threads.first().ok_or(Error::Malformed("no thread"))?.outer;
     let status = procfs::status(leader)?;
+    checks::before_injection(leader, threads)?;
     let mut frozen = Vec::with_capacity(threads.len());
     let image = freeze(threads, &status, sleepers, &mut frozen).and_then(|()| look(&frozen, &status));
     for thread in &frozen {
@@ -88,6 +93,14 @@ fn has_handler_waiting(tid: i32, status: &Status) -> Result<bool, Error> {
     Ok(pending(tid, false)?.iter().chain(&pending(tid, true)?).any(waits))
 }
 
+/// Whether a `SIGTRAP` is pending that a step of this thread would consume.
+pub(crate) fn has_pending_trap(tid: i32) -> bool {
+    let signals = [false, true]
+        .into_iter()
+        .flat_map(|of_process| pending(tid, of_process));
+    signals.flatten().any(|signal| signal.number() == libc::SIGTRAP)
+}
+
 /// Blocks signals in all threads, and has them leave places that exist only here.
 fn freeze(
     threads: &[ThreadId],
@@ -117,6 +130,12 @@ fn freeze(
             for _ in 0..STEPS_MAX {
                 if !vdso.is_some_and(|vdso| (vdso.start..vdso.end).contains(&registers.rip)) {
                     break;
+                }
+                if has_pending_trap(tid) {
+                    return Err(Error::Signalled {
+                        tid,
+                        signal: libc::SIGTRAP,
+                    });
                 }
                 ptrace::resume(tid, Resume::Step, 0).step("a step in the vDSO")?;
                 let status = ptrace::wait(tid).step("waiting for a thread")?;
@@ -169,7 +188,7 @@ fn pending(tid: i32, of_process: bool) -> Result<Vec<Signal>, Error> {
         }
         signals.extend(infos.iter().map(|info| Signal(info.to_vec())));
         if signals.len() > SIGNALS_MAX {
-            return Err(Refusal::Signals { most: SIGNALS_MAX }.into());
+            return Err(Refusal::state(rows::MANY_PENDING_SIGNALS, ""));
         }
     }
 }
@@ -227,6 +246,7 @@ fn look(frozen: &[Frozen], status: &Status) -> Result<Image, Error> {
         image.vdso = vdso;
         look_at_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
         origin::drop_retired_vdso(&mut image);
+        image.keep_copies(leader.tid)?;
         Ok(image)
     });
     injector.forget_stub();
@@ -298,12 +318,13 @@ fn ask(
     let leader = callers[0];
     injector.place_stub(&leader, scratch.start, RECORDS)?;
     let caught = (1..=64u8).filter(|signal| status.caught & 1 << (signal - 1) != 0);
-    // Also without a handler it may say what becomes of children. Asking is for home to answer where there is a filter.
-    let children = (status.filters == 0).then_some(libc::SIGCHLD as u8);
-    let mut asked: Vec<u8> = caught.chain(children).collect();
+    // Also without a handler it may say what becomes of children.
+    let mut asked: Vec<u8> = caught.chain([libc::SIGCHLD as u8]).collect();
     asked.sort_unstable();
     asked.dedup();
     let mut timers = procfs::timers(leader.tid)?;
+    // Before Linux 6.16 ids can only be restored in ascending order.
+    timers.sort_unstable_by_key(|timer| timer.id);
 
     let mut answers = Answers::new(scratch);
     let actions = answers.add(&asked, |&signal, place| {
@@ -372,6 +393,13 @@ fn ask(
             timer.left = (times[2], times[3]);
             let thread = frozen.iter().find(|thread| thread.tid == timer.thread);
             timer.thread = thread.map_or(0, |thread| thread.inner as i32);
+            if timer.clock == Timer::clock_of_thread(0) && frozen.len() > 1 {
+                // The kernel does not show whose clock it is. Profilers signal the thread that they measure.
+                if timer.notify & libc::SIGEV_THREAD_ID == 0 {
+                    return Err(Refusal::state(rows::THREAD_CPU_TIMER, ""));
+                }
+                timer.clock = Timer::clock_of_thread(timer.thread);
+            }
         }
     }
     Ok(Image {
@@ -388,7 +416,10 @@ fn ask(
         pending: pending(leader.tid, true)?,
         interval_timers,
         timers,
-        personality: procfs::personality(leader.tid)?,
+        future_locks: future_locks(injector, &leader, scratch)?,
+        keys: allocated_keys(injector, &leader)?,
+        ids: Ids::read(injector, &leader, scratch.results)?,
+        credentials: None,
         barriers,
         dumpable,
         threads: Vec::with_capacity(callers.len()),
@@ -411,6 +442,31 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
     )?;
     let registered = barriers.iter().zip(results).filter(|(_, result)| *result == 0);
     Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
+}
+
+/// The flags of `mlockall` that apply to new mappings, such as the scratch memory.
+fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
+    let invalidate = Call::new(
+        libc::SYS_msync,
+        [scratch.start, PAGE_BYTES, libc::MS_INVALIDATE as u64],
+    );
+    if injector.call(leader, invalidate)? != -i64::from(libc::EBUSY) {
+        return Ok(0);
+    }
+    let mappings = maps::read(leader.tid)?.mappings;
+    let ours = mappings.iter().find(|mapping| mapping.span.end > scratch.start);
+    let on_fault = ours.is_some_and(|mapping| mapping.flags & maps::flags::LOCKED_ON_FAULT != 0);
+    Ok((libc::MCL_FUTURE | if on_fault { libc::MCL_ONFAULT } else { 0 }) as u32)
+}
+
+/// The allocated protection keys: `pkey_mprotect` checks the key before it finds that nothing is mapped.
+fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error> {
+    let protect = |key| Call::new(libc::SYS_pkey_mprotect, [ADDRESS_END, PAGE_BYTES, 0, key]);
+    let results = injector.run(leader, &(1..16).map(protect).collect::<Vec<_>>())?;
+    let allocated = (1..16)
+        .zip(results)
+        .filter(|(_, result)| *result == -i64::from(libc::ENOMEM));
+    Ok(allocated.fold(0, |keys, (key, _)| keys | 1 << key))
 }
 
 fn look_at_threads(
@@ -444,11 +500,14 @@ fn look_at_threads(
         let state = ExtendedState::parse(&state).ok_or(Error::Malformed("extended registers"))?;
         let sequences = ptrace::sequence_area(tid).step("restartable sequences")?;
         let now_ns = seconds * 1_000_000_000 + nanoseconds;
+        checks::by_injection(injector, caller, scratch.results)?;
+        let settings = settings::read(injector, caller, image.threads.is_empty())?;
         image.threads.push(Thread {
             id: *inner,
             name: procfs::name(tid)?,
             registers: caller.registers,
             state,
+            settings,
             blocked: *blocked,
             pending: pending(tid, false)?,
             alternate_stack: (stack, flags as i32, size),

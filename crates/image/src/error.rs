@@ -2,18 +2,18 @@
 
 use std::io;
 
+use afield_abi::state::Row;
+use afield_abi::state::memory::KERNEL_MEMORY;
+
 /// Why a process cannot be moved, although nothing has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Another program traces it.
-    #[error("process {tracer} traces it (a debugger or strace): end that first")]
-    Traced { tracer: i32 },
+    /// It has state that the state table refuses.
+    #[error("{0}")]
+    State(String),
     /// The caller may not trace it.
     #[error("it cannot be stopped: {why}")]
     NotAllowed { why: &'static str },
-    /// Job control has stopped it.
-    #[error("it is stopped (Ctrl-Z, or SIGSTOP): let it continue first (fg, bg, or SIGCONT)")]
-    Stopped,
     /// Threads whose ids the program has noted where nobody can correct them.
     #[error(
         "its threads have to keep their ids (as those of Go programs have), for which this system wants a right that you do not have \
@@ -24,23 +24,24 @@ pub enum Refusal {
     #[error("it runs 32-bit code")]
     NotNative,
     /// It has memory that belongs to something in its kernel.
-    #[error("it uses {what}, which is bound to its machine's kernel")]
+    #[error("{}", KERNEL_MEMORY.refusal(.what))]
     KernelMemory { what: &'static str },
-    /// It has mapped a device.
-    #[error("it has mapped the device {path}")]
-    Device { path: String },
     /// It shares memory by an identifier that others may attach to.
     #[error("it has attached System V shared memory ({path})")]
     SharedSegment { path: String },
-    /// More signals wait for it than are looked at.
-    #[error("more than {most} signals wait for it")]
-    Signals { most: usize },
     /// A thread uses registers that the target's processor has not.
     #[error("the target's processor lacks part {part} of the extended registers, which a thread uses")]
     ExtendedState { part: u8 },
     /// The functions of the former kernel's vDSO cannot be led to the target's.
     #[error("its vDSO is damaged or has an unknown layout")]
     Vdso,
+}
+
+impl Refusal {
+    /// The refusal of a row of the state table.
+    pub(crate) fn state(row: Row, detail: impl std::fmt::Display) -> Error {
+        Self::State(row.refusal(detail)).into()
+    }
 }
 
 /// An error of this crate.

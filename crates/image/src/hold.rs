@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use afield_abi::state::process as rows;
+
 use crate::error::{Error, Refusal, Step};
 use crate::image::ThreadId;
 use crate::sys::ptrace::{self, Resume};
@@ -22,6 +24,8 @@ pub struct Held {
     pub threads: Vec<ThreadId>,
     /// How long they had slept.
     pub sleepers: Sleepers,
+    /// A signal had stopped the process. The kernel stops it again when it is released, unless `SIGCONT` has arrived.
+    pub is_group_stopped: bool,
 }
 
 impl Held {
@@ -33,6 +37,7 @@ impl Held {
         let mut held = Self {
             threads: Vec::new(),
             sleepers: Sleepers::sample(pid),
+            is_group_stopped: false,
         };
         let monitored = monitor::take(pid);
         let result = held.stop_all(pid);
@@ -83,10 +88,8 @@ impl Held {
                 return Ok(());
             }
             if status >> 16 == ptrace::EVENT_STOP {
-                return match libc::WSTOPSIG(status) {
-                    libc::SIGTRAP => ptrace::set_options(tid, OPTIONS).step("tracing a thread"),
-                    _ => Err(Refusal::Stopped.into()),
-                };
+                self.is_group_stopped |= libc::WSTOPSIG(status) != libc::SIGTRAP;
+                return ptrace::set_options(tid, OPTIONS).step("tracing a thread");
             }
             // A signal came first, or an event; either is passed on, and cancels the interruption.
             let signal = if status >> 16 == 0 {
@@ -119,7 +122,7 @@ fn is_vanishing(tid: i32) -> bool {
 fn why_not(pid: i32) -> Refusal {
     let tracer = procfs::status(pid).map_or(0, |status| status.tracer);
     if tracer != 0 {
-        return Refusal::Traced { tracer };
+        return Refusal::State(rows::TRACER.refusal(format!("process {tracer}")));
     }
     let scope = fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
     Refusal::NotAllowed {

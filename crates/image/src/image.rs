@@ -6,9 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::arch::{ExtendedState, Registers};
+use crate::credentials::{Credentials, Ids};
 use crate::error::Error;
 use crate::maps::{Content, MappedFile, Mapping};
 use crate::origin::Origin;
+use crate::settings::Settings;
 use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
@@ -70,8 +72,15 @@ pub struct Image {
     pub interval_timers: [(u64, u64); 3],
     /// Timers made by `timer_create`.
     pub timers: Vec<Timer>,
-    /// `personality`
-    pub personality: u32,
+    /// The flags of `mlockall` that apply to future mappings.
+    pub future_locks: u32,
+    /// The allocated protection keys, one bit each.
+    pub keys: u16,
+    /// Its ids, for a target that is a node.
+    pub ids: Ids,
+    /// Its deputy's credentials, if the target is home. They never come from a node.
+    #[serde(skip)]
+    pub credentials: Option<Credentials>,
     /// Commands by which it has registered for `membarrier`.
     pub barriers: u32,
     /// `PR_GET_DUMPABLE`
@@ -177,6 +186,23 @@ pub struct Timer {
     pub left: (i64, i64),
 }
 
+impl Timer {
+    /// The kernel's id for a thread's CPU-time clock; thread 0 is the caller.
+    pub(crate) fn clock_of_thread(tid: i32) -> i32 {
+        !tid << 3 | 6
+    }
+
+    /// Follows a thread to its new id.
+    pub fn rename_thread(&mut self, old: i32, new: i32) {
+        if self.thread == old {
+            self.thread = new;
+        }
+        if self.clock == Self::clock_of_thread(old) {
+            self.clock = Self::clock_of_thread(new);
+        }
+    }
+}
+
 /// A thread.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thread {
@@ -188,6 +214,8 @@ pub struct Thread {
     pub registers: Registers,
     /// All others.
     pub state: ExtendedState,
+    /// `prctl` options and scheduling.
+    pub settings: Settings,
     /// Signals that it blocks.
     pub blocked: u64,
     /// Signals that wait for it alone.

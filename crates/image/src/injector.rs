@@ -5,15 +5,17 @@
 //!
 //! Stops are waited for by thread, so the caller's own loop misses none of other threads.
 //!
-//! `SIGTRAP` must not be blocked meanwhile: the kernel would set its disposition back to the default.
+//! `SIGTRAP` must not be blocked meanwhile: the kernel would set its disposition back to the default. A process that ignores it, or has
+//! one pending, is therefore stopped at system calls instead, which is slower.
 
 use std::io;
 
 use crate::arch::{self, Call, RECORD_BYTES, Registers, STUB, STUB_END};
+use crate::capture::has_pending_trap;
 use crate::error::{Error, Step};
-use crate::maps;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
+use crate::{maps, procfs};
 
 /// A stopped thread that makes calls, and the registers that they begin with.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +49,10 @@ struct Stub {
 /// Has threads of one process make calls.
 #[derive(Debug)]
 pub struct Injector {
+    tid: i32,
     instruction: u64,
+    /// Calls must not cause `SIGTRAP`.
+    avoids_traps: bool,
     stub: Option<Stub>,
     /// A process that was to stop (`SIGSTOP`) does so when its threads go on.
     stopped: bool,
@@ -72,6 +77,8 @@ impl Injector {
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
             .step("a system call in the vDSO")?;
         Ok(Self {
+            tid,
+            avoids_traps: procfs::status(tid)?.ignored & !ALL_BUT_TRAP != 0,
             instruction: code.start + at as u64,
             stub: None,
             stopped: false,
@@ -89,9 +96,19 @@ impl Injector {
         self.instruction = instruction;
     }
 
-    /// Whether the process was to stop meanwhile.
-    pub fn was_stopped(&self) -> bool {
-        self.stopped
+    /// Whether the process was to stop meanwhile. Stopping it is then the caller's job.
+    pub fn was_stopped(&mut self) -> bool {
+        std::mem::take(&mut self.stopped)
+    }
+
+    /// Causes no `SIGTRAP` from now on.
+    pub(crate) fn avoid_traps(&mut self) {
+        self.avoids_traps = true;
+    }
+
+    fn may_trap(&mut self, tid: i32) -> bool {
+        self.avoids_traps = self.avoids_traps || has_pending_trap(tid);
+        !self.avoids_traps
     }
 
     /// Waits for a thread that another has made.
@@ -103,14 +120,14 @@ impl Injector {
         }
     }
 
-    /// Continues a thread until it traps.
+    /// Continues a thread until it traps, or stops at a system call.
     fn resume_to_trap(&mut self, tid: i32, how: Resume) -> Result<(), Error> {
         loop {
             ptrace::resume(tid, how, 0).step("continuing a thread")?;
             let status = self.wait(tid)?;
             let signal = libc::WSTOPSIG(status);
             match status >> 16 {
-                0 if signal == libc::SIGTRAP => return Ok(()),
+                0 if signal & !0x80 == libc::SIGTRAP => return Ok(()),
                 // Nothing blocks it; it is kept for later.
                 0 if signal == libc::SIGSTOP => self.stopped = true,
                 0 => return Err(Error::Signalled { tid, signal }),
@@ -125,6 +142,11 @@ impl Injector {
 
     /// Makes one call; returns what the kernel does, a negated errno included.
     pub fn call(&mut self, caller: &Caller, call: Call) -> Result<i64, Error> {
+        if !self.may_trap(caller.tid) {
+            self.begin(caller, call)?;
+            self.resume_to_trap(caller.tid, Resume::ToCall)?;
+            return self.leave_call(caller.tid);
+        }
         let registers = caller
             .registers
             .calling(self.instruction, call.number, call.arguments);
@@ -173,7 +195,7 @@ impl Injector {
 
     /// Makes calls in turn; returns what the kernel does.
     pub fn run(&mut self, caller: &Caller, calls: &[Call]) -> Result<Vec<i64>, Error> {
-        let Some(stub) = self.stub else {
+        let Some(stub) = self.stub.filter(|_| self.may_trap(caller.tid)) else {
             return calls.iter().map(|call| self.call(caller, *call)).collect();
         };
         let mut results = Vec::with_capacity(calls.len());
@@ -206,8 +228,12 @@ impl Injector {
         ptrace::resume(tid, Resume::ToCall, 0).step("continuing a thread")?;
         ptrace::interrupt(tid).step("interrupting a thread")?;
         self.wait_for_call(tid)?;
+        self.leave_call(tid)
+    }
+
+    /// Returns the result of the call at whose end a thread has stopped, and stops it again on its way back to its program.
+    fn leave_call(&mut self, tid: i32) -> Result<i64, Error> {
         let result = ptrace::registers(tid).step("registers")?.result();
-        // That stop has cancelled the interruption.
         ptrace::interrupt(tid).step("interrupting a thread")?;
         ptrace::resume(tid, Resume::Run, 0).step("continuing a thread")?;
         while self.wait(tid)? >> 16 != ptrace::EVENT_STOP {
@@ -223,8 +249,10 @@ impl Injector {
             .registers
             .calling(self.instruction, call.number, call.arguments);
         ptrace::set_registers(caller.tid, &registers).step("registers")?;
-        ptrace::resume(caller.tid, Resume::ToCall, 0).step("continuing a thread")?;
-        self.wait_for_call(caller.tid)
+        if !self.may_trap(caller.tid) {
+            ptrace::set_blocked(caller.tid, u64::MAX).step("blocking signals")?;
+        }
+        self.resume_to_trap(caller.tid, Resume::ToCall)
     }
 
     /// Waits for a stop at the beginning or end of a call.
@@ -235,6 +263,14 @@ impl Injector {
                 return Ok(());
             }
             ptrace::resume(tid, Resume::ToCall, 0).step("continuing a thread")?;
+        }
+    }
+}
+
+impl Drop for Injector {
+    fn drop(&mut self) {
+        if self.stopped {
+            crate::sys::process::signal(self.tid, libc::SIGSTOP);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! What a process is when it is not running, and how it becomes one again.
 //!
 //! The user mode of a process is captured here: threads, memory, and what its kernel keeps of them. Descriptors, working
-//! directory, credentials, parents and groups are the caller's.
+//! directory, parents and groups are the caller's.
 //!
 //! All of this is done from outside, by ptrace(2) and `/proc`, without privilege, by the thread that traces the process.
 //!
@@ -12,7 +12,9 @@
 
 mod arch;
 mod capture;
+mod checks;
 mod compatibility;
+mod credentials;
 mod error;
 mod hold;
 mod ids;
@@ -21,12 +23,15 @@ mod injector;
 mod maps;
 mod memory_file;
 pub mod monitor;
+mod native;
 mod origin;
 mod pages;
 mod procfs;
+mod removed;
 mod replace;
 mod restore;
 mod reuse;
+mod settings;
 pub mod sys;
 mod tracking;
 mod waits;
@@ -34,6 +39,7 @@ mod waits;
 pub use arch::{Call, ExtendedState, IllegalInstruction, Registers, local_cpu, local_cpu_model};
 pub use capture::{call_once, capture};
 pub use compatibility::CpuMismatch;
+pub use credentials::{Credentials, Privileges};
 pub use error::{Error, Refusal};
 pub use hold::Held;
 pub use ids::notes_ids;
@@ -41,10 +47,12 @@ pub use image::{Disposition, Image, Memory, Signal, Thread, ThreadId, Timer, Wai
 pub use injector::{Caller, Injector};
 pub use maps::{Content, MappedFile, Mapping, flags};
 pub use memory_file::open_memory_file;
+pub use native::check_confinement;
 pub use origin::Origin;
 pub use pages::Pages;
-pub use replace::{Holder, Program, replace};
+pub use replace::{Program, replace};
 pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON};
+pub use settings::{NodePriorities, OwnPriorities};
 pub use sys::memory::Span;
 pub use tracking::Tracking;
 pub use waits::Sleepers;

@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
+use afield_abi::state::descriptors::IO_URING;
+use afield_abi::state::memory as rows;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Refusal, Step};
@@ -87,10 +89,14 @@ pub mod flags {
     pub const TRACKED: u32 = 1 << 13;
     /// It may be or has been written, and counts as memory that is in use.
     pub const ACCOUNTED: u32 = 1 << 14;
+    /// `MLOCK_ONFAULT`
+    pub const LOCKED_ON_FAULT: u32 = 1 << 15;
+    /// It stands for a mapping of a removed file, so all of its pages travel.
+    pub const COPIED: u32 = 1 << 16;
 }
 
 /// `VmFlags` that are kept.
-const NAMES: [(&str, u32); 15] = [
+const NAMES: [(&str, u32); 17] = [
     ("gd", flags::GROWS_DOWN),
     ("lo", flags::LOCKED),
     ("hg", flags::HUGE_PAGES),
@@ -106,6 +112,15 @@ const NAMES: [(&str, u32); 15] = [
     ("sl", flags::SEALED),
     ("uw", flags::TRACKED),
     ("ac", flags::ACCOUNTED),
+    ("lf", flags::LOCKED_ON_FAULT),
+    // The only flag for which older kernels have no name.
+    ("??", flags::LOCKED_ON_FAULT),
+];
+
+/// `VmFlags` that follow from the protection, the file or the guards, or are the kernel's bookkeeping. Any flag that is
+/// neither here nor in [`NAMES`] refuses the move.
+const DERIVED: [&str; 13] = [
+    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "ht", "mm", "gu", "sd",
 ];
 
 impl Mapping {
@@ -208,8 +223,9 @@ fn shown_by(head: &Head<'_>, shared: bool) -> Result<Shown, Refusal> {
         "/anon_hugepage (deleted)" | "/dev/zero" if !shared => return Ok(Shown::Anonymous(None)),
         "/anon_hugepage (deleted)" | ZERO => return file(true),
         "/[aio] (deleted)" => return refuse("asynchronous I/O (io_setup)"),
+        "/secretmem (deleted)" => return refuse("memfd_secret"),
         "[uprobes]" => return refuse("probes (perf, bpftrace)"),
-        "anon_inode:[io_uring]" => return refuse("io_uring"),
+        "anon_inode:[io_uring]" => return Err(Refusal::State(IO_URING.refusal(""))),
         "anon_inode:[perf_event]" => return refuse("performance counters"),
         _ => {}
     }
@@ -336,18 +352,25 @@ impl Maps {
         let has = |wanted: &str| names.split_ascii_whitespace().any(|name| name == wanted);
         let kept = NAMES.iter().filter(|(name, _)| has(name));
         mapping.flags = kept.fold(0, |flags, (_, flag)| flags | flag);
-        if has("ss") {
-            let what = "a shadow stack";
-            return Err(Refusal::KernelMemory { what });
+        let is_known = |name: &&str| DERIVED.contains(name) || NAMES.iter().any(|(known, _)| known == name);
+        let unknown = names.split_ascii_whitespace().find(|name| !is_known(name));
+        if let Some(name) = unknown.filter(|_| !mapping.is_kernel()) {
+            let place = match mapping.content {
+                Content::File { file, .. } => {
+                    String::from_utf8_lossy(&self.files[file as usize].path).into_owned()
+                }
+                _ => format!("address {:#x}", mapping.span.start),
+            };
+            return Err(Refusal::State(match name {
+                "um" | "ui" => rows::USERFAULTFD.refusal(place),
+                "ss" => rows::KERNEL_MEMORY.refusal("a shadow stack"),
+                "io" | "pf" => rows::KERNEL_MEMORY.refusal(place),
+                _ => rows::KERNEL_MEMORY.refusal(format!("{place}, flag `{name}`")),
+            }));
         }
         if let Content::File { file, shared, .. } = mapping.content
             && let Some(file) = self.files.get_mut(file as usize)
         {
-            // Memory of a device, or pages that are no memory at all.
-            if has("io") || has("pf") {
-                let path = String::from_utf8_lossy(&file.path).into_owned();
-                return Err(Refusal::Device { path });
-            }
             file.writable |= shared && has("mw");
         }
         Ok(())
@@ -390,6 +413,16 @@ mod tests {
         };
         assert!(file.deleted && !file.memory);
         assert_eq!(file.path, b"/a b\nc");
+    }
+
+    #[test]
+    fn an_unknown_flag_is_refused_by_name() {
+        let mut maps = Maps::default();
+        maps.add(&parse_head(b"1000-2000 rw-p 00000000 00:00 0").unwrap())
+            .unwrap();
+        assert_eq!(maps.note_flags(" rd wr mr mw me ac lo lf"), Ok(()));
+        let refusal = maps.note_flags(" rd wr zz").unwrap_err().to_string();
+        assert!(refusal.ends_with("address 0x1000, flag `zz`"), "{refusal}");
     }
 
     #[test]

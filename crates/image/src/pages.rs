@@ -106,7 +106,7 @@ pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
         _ => false,
     };
     let wanted = image.mappings.iter().rev().filter_map(|mapping| {
-        let all = is_memory(mapping);
+        let all = is_memory(mapping) || mapping.flags & flags::COPIED != 0;
         let travels = (mapping.is_private() || all) && mapping.flags & flags::DROPPABLE == 0;
         travels.then_some(Wanted {
             span: mapping.span,

@@ -28,11 +28,15 @@ pub struct Status {
     pub caught: u64,
     /// Count of system-call filters.
     pub filters: u32,
+    /// It is in `SECCOMP_MODE_STRICT`.
+    pub is_strict: bool,
+    /// `PR_SET_NO_NEW_PRIVS`
+    pub no_new_privileges: bool,
 }
 
 /// Reads it for a thread.
 pub fn status(tid: i32) -> Result<Status, Error> {
-    let text = fs::read_to_string(format!("/proc/{tid}/status")).step("reading a thread's status")?;
+    let text = status_text(tid)?;
     let mut status = Status::default();
     for line in text.lines() {
         let Some((name, value)) = line.split_once(':') else {
@@ -47,6 +51,8 @@ pub fn status(tid: i32) -> Result<Status, Error> {
                 let inner = value.split_ascii_whitespace().last();
                 status.inner_id = inner.and_then(|id| id.parse().ok()).unwrap_or_default();
             }
+            "Seccomp" => status.is_strict = set() == 1,
+            "NoNewPrivs" => status.no_new_privileges = set() == 1,
             "SigIgn" => status.ignored = set(),
             "SigCgt" => status.caught = set(),
             "Seccomp_filters" => status.filters = value.trim().parse().unwrap_or_default(),
@@ -54,6 +60,18 @@ pub fn status(tid: i32) -> Result<Status, Error> {
         }
     }
     Ok(status)
+}
+
+/// The text of `/proc/TID/status`. The thread's name in it need not be UTF-8.
+pub fn status_text(tid: i32) -> Result<String, Error> {
+    let bytes = fs::read(format!("/proc/{tid}/status")).step("reading a thread's status")?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// All visible processes.
+pub fn processes() -> impl Iterator<Item = i32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// The threads of a process, the first one first.
@@ -101,14 +119,6 @@ pub fn memory(pid: i32) -> Result<Memory, Error> {
         environment: (field(50)?, field(51)?),
         auxiliary: fs::read(format!("/proc/{pid}/auxv")).step("reading the auxiliary vector")?,
     })
-}
-
-/// `personality` of a process.
-pub fn personality(pid: i32) -> Result<u32, Error> {
-    let text = fs::read_to_string(format!("/proc/{pid}/personality")).step("reading the personality")?;
-    u32::from_str_radix(text.trim(), 16)
-        .map_err(|_| malformed())
-        .step("reading the personality")
 }
 
 /// Timers made by `timer_create`, without their times.

@@ -1,17 +1,17 @@
-//! A process becomes another program in place: its pid, parent, terminal, descriptors and children stay, and its memory is kept.
-//!
-//! What keeps it is the *holder*, a process that shares the memory and never runs. So nothing is copied, and there is a way back: the
-//! program can be made anew of the image and the holder's pages.
+//! A process becomes another program in place: its pid, parent, terminal, descriptors and children stay.
 
 use std::time::Duration;
 
+use afield_plain::Plain;
+
 use crate::arch::Call;
+use crate::credentials::Credentials;
 use crate::error::{Error, Step};
 use crate::image::{Image, PAGE_BYTES, SIGNALS_MAX, Signal, ThreadId};
 use crate::injector::{Caller, Injector, succeeded};
 use crate::restore::leave_exec;
+use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume, SIGNAL_INFO_BYTES};
-use crate::sys::{memory, process};
 
 /// What a process executes.
 #[derive(Debug, Clone, Default)]
@@ -24,21 +24,8 @@ pub struct Program {
     pub environment: Vec<Vec<u8>>,
 }
 
-/// Keeps the memory of a process that has executed something else. It is traced by the thread that has made it, and ends with this.
-#[derive(Debug)]
-pub struct Holder {
-    /// Where its pages are to be read.
-    pub pid: i32,
-    /// Signals that have come for the process since it was captured.
-    pub news: Vec<Signal>,
-}
-
-impl Drop for Holder {
-    fn drop(&mut self) {
-        process::kill(self.pid);
-        while ptrace::wait(self.pid).is_ok_and(|status| libc::WIFSTOPPED(status)) {}
-    }
-}
+/// Space after the arguments for the result of a call.
+const RESULT_BYTES: u64 = 8;
 
 /// How often is looked for the ends of threads.
 const LOOK: Duration = Duration::from_micros(100);
@@ -46,7 +33,7 @@ const LOOK: Duration = Duration::from_micros(100);
 /// Has a captured process, whose threads are still stopped, execute a program. Descriptors in `kept` are there afterwards also if they were to be
 /// closed. The process is left stopped by its exec event, with its signals blocked as the image's first thread has them; detaching lets it run.
 ///
-/// The holder is a child of the process that only `waitpid` with `__WALL` reports.
+/// Its credentials stay as they are. Returns the signals that have arrived since the capture.
 ///
 /// # Errors
 /// The process is then as it was.
@@ -55,7 +42,7 @@ pub fn replace(
     image: &Image,
     kept: &[i32],
     program: &Program,
-) -> Result<Holder, Error> {
+) -> Result<Vec<Signal>, Error> {
     let callers: Vec<Caller> = threads
         .iter()
         .map(|thread| Caller::prepare(thread.outer))
@@ -63,9 +50,10 @@ pub fn replace(
     let leader = *callers.first().ok_or(Error::Malformed("no thread"))?;
     let mut injector = Injector::new(leader.tid)?;
     let (place, length, arguments) = place_arguments(&mut injector, &leader, program)?;
-    let result = part(&mut injector, &callers, &leader, kept).and_then(|holder| {
+    let result = part(&mut injector, &callers, &leader, kept).and_then(|()| {
+        let credentials = Credentials::read(&mut injector, &leader, place + length - RESULT_BYTES)?;
         execute(&mut injector, &callers, &leader, arguments)?;
-        Ok(holder)
+        Ok(credentials)
     });
     if result.is_err() {
         let undone = rejoin(&mut injector, &callers, image, kept);
@@ -76,11 +64,8 @@ pub fn replace(
             ptrace::set_blocked(caller.tid, thread.blocked).step("blocked signals")?;
         }
         undone.and(unmapped)?;
-        return result;
     }
-    let mut holder = result?;
-    holder.news = quiet(leader.tid, image)?;
-    Ok(holder)
+    quiet(leader.tid, image, &result?)
 }
 
 /// Puts a program's path, arguments and environment into the process; returns their place, its length, and the arguments of `execve`.
@@ -97,7 +82,7 @@ fn place_arguments(
     };
     let pointers = program.arguments.len() + program.environment.len() + 2;
     let text: usize = strings().map(|string| string.len() + 1).sum();
-    let length = ((pointers * 8 + text) as u64).next_multiple_of(PAGE_BYTES);
+    let length = ((pointers * 8 + text) as u64 + RESULT_BYTES).next_multiple_of(PAGE_BYTES);
     let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
     let call = Call::new(libc::SYS_mmap, [0, length, access, kind, u64::MAX, 0]);
@@ -123,8 +108,8 @@ fn place_arguments(
     Ok((place, length, [place + (pointers * 8) as u64, place, environment]))
 }
 
-/// Makes the holder, and has the kernel not touch the memory when the threads end.
-fn part(injector: &mut Injector, callers: &[Caller], leader: &Caller, kept: &[i32]) -> Result<Holder, Error> {
+/// Keeps descriptors open, and stops the kernel from writing to shared memory when the threads end.
+fn part(injector: &mut Injector, callers: &[Caller], leader: &Caller, kept: &[i32]) -> Result<(), Error> {
     for caller in callers {
         injector.call(caller, Call::new(libc::SYS_set_tid_address, [0]))?;
         let robust = Call::new(libc::SYS_set_robust_list, [0, ROBUST_BYTES]);
@@ -134,16 +119,7 @@ fn part(injector: &mut Injector, callers: &[Caller], leader: &Caller, kept: &[i3
         let call = Call::new(libc::SYS_fcntl, [descriptor as u64, libc::F_SETFD as u64, 0]);
         injector.must(leader, "keeping a descriptor", call)?;
     }
-    let share = Call::new(libc::SYS_clone, [libc::CLONE_VM as u64]);
-    let holder = Holder {
-        pid: injector.clone(leader, "making a process that keeps the memory", share)?,
-        news: Vec::new(),
-    };
-    // It must not keep pipes and connections open.
-    let caller = Caller::prepare(holder.pid)?;
-    let close = Call::new(libc::SYS_close_range, [0, u32::MAX.into()]);
-    injector.must(&caller, "closing descriptors", close)?;
-    Ok(holder)
+    Ok(())
 }
 
 /// `sizeof(struct robust_list_head)`
@@ -209,13 +185,14 @@ fn execute(
 }
 
 /// The new program is not to hear of what the old one waits for: signals that are pending, and its timers. Gives the signals that the image does not have.
-fn quiet(tid: i32, image: &Image) -> Result<Vec<Signal>, Error> {
+fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signal>, Error> {
     const MASK_BYTES: u64 = 8;
     leave_exec(tid)?;
     let caller = Caller::prepare(tid)?;
     let mut injector = Injector::new(tid)?;
     // Below the new program's stack: all signals, no time, no timer, and what a signal says.
     let place = caller.registers.below_stack() - 256;
+    credentials.restore(&mut injector, &caller, place)?;
     let (zeros, info) = (place + 16, place + 64);
     let mut data = [0; 64];
     data[..8].copy_from_slice(&u64::MAX.to_ne_bytes());
@@ -241,6 +218,23 @@ fn quiet(tid: i32, image: &Image) -> Result<Vec<Signal>, Error> {
             None if signal.is_of_timer() => {}
             None => news.push(signal),
         }
+    }
+    // `execve` has cleared the flags by which the kernel treats the process's children.
+    let of_children = image
+        .dispositions
+        .iter()
+        .find(|action| i32::from(action.signal) == libc::SIGCHLD);
+    if let Some(action) = of_children.filter(|action| action.handler != libc::SIG_IGN as u64)
+        && let flags @ 1.. = action.flags & (libc::SA_NOCLDWAIT | libc::SA_NOCLDSTOP) as u64
+    {
+        // `SIG_DFL` would discard a pending signal. The deputy blocks it, so the handler never runs.
+        let handler = caller.registers.rip;
+        memory::write(tid, place, [handler, flags, 0, 0].as_bytes()).step("SIGCHLD")?;
+        let call = Call::new(
+            libc::SYS_rt_sigaction,
+            [libc::SIGCHLD as u64, place, 0, MASK_BYTES],
+        );
+        injector.must(&caller, "SIGCHLD", call)?;
     }
     ptrace::set_registers(tid, &caller.registers).step("registers")?;
     let blocked = leader.map_or(0, |thread| thread.blocked);

@@ -313,7 +313,10 @@ fn serve_world(
     }
     let (tracer, around) = (Arc::clone(&doors.tracer), Arc::clone(&doors));
     let seats = quota.clone();
-    start("tracer", move || Tracer::new(tracer, around, seats).run())?;
+    let priorities = afield_image::NodePriorities::here(!limits.competes);
+    start("tracer", move || {
+        Tracer::new(tracer, around, seats, priorities).run()
+    })?;
     let completer = Arc::clone(&doors);
     start("memory", move || {
         for task in tasks {

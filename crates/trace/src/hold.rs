@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::{Process, Resume, Tracer};
+use super::{Journey, Resume, Tracer};
 use crate::sys::process;
 
 /// How often is looked for threads that have woken up while all guests are frozen.
@@ -84,17 +84,28 @@ impl Tracer {
         }
     }
 
+    /// Whether a thread stays parked wherever it stops.
+    pub(super) fn is_kept(&self, tid: i32) -> bool {
+        let process = self
+            .threads
+            .get(&tid)
+            .and_then(|thread| self.processes.get(&thread.pid));
+        process.is_some_and(|process| match process.journey {
+            // To be captured, a held thread has to advance to the point just before its program's next instruction.
+            Journey::None => process.held && !self.stays(tid),
+            Journey::Coming => false,
+            Journey::Departing | Journey::Left | Journey::Making => true,
+        })
+    }
+
     pub(super) fn resume_parked(&mut self, pid: Option<u32>) {
         if self.frozen || self.hushed {
             return;
         }
-        let processes = &self.processes;
-        let free =
-            |of: u32| pid.is_none_or(|pid| of == pid) && !processes.get(&of).is_some_and(Process::is_kept);
         let parked: Vec<(i32, Resume, bool)> = self
             .threads
             .iter_mut()
-            .filter(|(_, thread)| free(thread.pid))
+            .filter(|(_, thread)| pid.is_none_or(|pid| thread.pid == pid))
             .filter_map(|(tid, thread)| Some((*tid, thread.parked.take()?, thread.calm)))
             .collect();
         for (tid, how, calm) in parked {

@@ -38,6 +38,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use afield_image::{NodePriorities, OwnPriorities};
 use afield_link::control::Statistics;
 use afield_link::wire::Usage;
 use afield_rpc::stages::{Served, Stage, mark};
@@ -194,18 +195,11 @@ struct Process {
     journey: Journey,
     /// Where it dies, if its memory is dumped then.
     death: Death,
+    /// The priorities with which it arrived.
+    priorities: OwnPriorities,
 }
 
 impl Process {
-    /// Whether its threads stay where they stop.
-    fn is_kept(&self) -> bool {
-        match self.journey {
-            Journey::None => self.held,
-            Journey::Coming => false,
-            Journey::Departing | Journey::Left | Journey::Making => true,
-        }
-    }
-
     /// How many filters it has that are not its own.
     fn own_filters(&self) -> usize {
         1 + usize::from(self.reads_stop) + usize::from(self.writes_stop) + self.watches.count()
@@ -239,6 +233,7 @@ pub struct Tracer {
     session: Arc<dyn Session>,
     /// How many guests there may be.
     quota: Quota,
+    priorities: NodePriorities,
     threads: HashMap<i32, Thread>,
     processes: HashMap<u32, Process>,
     early: HashMap<i32, Early>,
@@ -266,12 +261,18 @@ pub struct Tracer {
 
 impl Tracer {
     /// A tracer for a session. It must be run by the thread that calls [`Tracer::run`] and no other.
-    pub fn new(handle: Arc<Handle>, session: Arc<dyn Session>, quota: Quota) -> Self {
+    pub fn new(
+        handle: Arc<Handle>,
+        session: Arc<dyn Session>,
+        quota: Quota,
+        priorities: NodePriorities,
+    ) -> Self {
         Self {
             mount: Arc::clone(&handle.mount),
             handle,
             session,
             quota,
+            priorities,
             threads: HashMap::new(),
             processes: HashMap::new(),
             early: HashMap::new(),
@@ -579,15 +580,18 @@ impl Tracer {
             return;
         };
         thread.calm = calm;
-        if self.frozen || self.hushed || self.processes.get(&thread.pid).is_some_and(Process::is_kept) {
-            thread.parked = Some(how);
-            return;
-        }
         let is_bound = thread.fork.is_some() || thread.makes_call();
+        let awaits_signal = matches!(thread.within, Some(Within::SignalWait(_)));
+        if self.frozen || self.hushed || self.is_kept(tid) {
+            return self.park(tid, how);
+        }
         if self.stays(tid) {
             match how {
                 // What it has begun goes on to its end.
                 Resume::ToCallEnd if is_bound => {}
+                Resume::ToCallEnd if awaits_signal => {
+                    self.disturb(tid);
+                }
                 // As far as to its program.
                 Resume::Run(_) if !calm => {
                     self.disturb(tid);

@@ -2,6 +2,7 @@
 
 use std::collections::hash_map::Entry;
 
+use afield_abi::state::process as rows;
 use afield_image::{Image, Restore, Signal, Sleepers, ThreadId};
 use tracing::debug;
 
@@ -46,8 +47,8 @@ impl Tracer {
         let (Some(threads), Some(process)) = (threads, self.processes.get(&pid)) else {
             return never("it has ended");
         };
-        if process.held {
-            return never("it is stopped (SIGSTOP): continue it first");
+        if threads.len() > 1 && threads.first().copied().is_some_and(super::quiesce::has_ended) {
+            return never(&rows::EXITED_MAIN_THREAD.refusal(""));
         }
         let is_attached = |tid: &i32| {
             self.threads
@@ -55,7 +56,7 @@ impl Tracer {
                 .is_some_and(|thread| thread.attached.is_some())
         };
         if threads.iter().any(is_attached) {
-            return never("another process has attached to it (ptrace)");
+            return never(&rows::TRACER.refusal(""));
         }
         let own = process.own_filters();
         let mut ids = Vec::with_capacity(threads.len());
@@ -68,7 +69,7 @@ impl Tracer {
                 )));
             };
             if !is_free(outer, own) {
-                return never("it has a system-call filter (seccomp) of its own, or runs in a strict mode");
+                return never(&rows::SECCOMP.refusal(""));
             }
             ids.push(ThreadId { outer, inner });
         }
@@ -77,7 +78,11 @@ impl Tracer {
             .guests
             .inject(pid, || afield_image::capture(&ids, sleepers));
         let mut image = captured.map_err(|refusal| NotStill::Never(refusal.to_string()))?;
-        let is_for_it = |signal: &Signal| !signal.0.first_chunk().is_some_and(siginfo::is_from_outside);
+        self.priorities.withdraw(&mut image, &process.priorities);
+        let is_for_it = |signal: &Signal| {
+            !signal.0.first_chunk().is_some_and(siginfo::is_from_outside)
+                || self.handle.siginfos.has(pid, signal.number())
+        };
         image.pending.retain(is_for_it);
         for thread in &mut image.threads {
             thread.pending.retain(is_for_it);
@@ -190,6 +195,17 @@ impl Tracer {
 
     /// Makes its threads.
     pub fn finish_restore(&mut self, pid: u32, mut restore: Restore) -> Result<(), String> {
+        let image = restore.image_mut();
+        let process = self.processes.get_mut(&pid).ok_or("it has been ended")?;
+        process.priorities = self.priorities.impose(image);
+        let pending = image
+            .threads
+            .iter()
+            .flat_map(|thread| &thread.pending)
+            .chain(&image.pending);
+        for info in pending.filter_map(|signal| signal.0.first_chunk()) {
+            self.handle.expect_signal(pid, info);
+        }
         self.restore_read_filter(pid, &mut restore)
             .map_err(|error| format!("installing the filter for its signalfd: {error}"))?;
         let threads = self.mount.guests.inject(pid, || restore.finish());

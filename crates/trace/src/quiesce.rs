@@ -120,6 +120,7 @@ impl Tracer {
         for &pid in pids {
             if self.processes.contains_key(&pid) && self.still.insert(pid) {
                 self.stop(pid, sender);
+                self.resume_parked(Some(pid));
             }
         }
         let from = later.then(|| Instant::now() + STILL_LOOK);
@@ -446,7 +447,7 @@ impl Thread {
 }
 
 /// Whether a thread has ended before others of its process.
-fn has_ended(tid: i32) -> bool {
+pub(super) fn has_ended(tid: i32) -> bool {
     process::state(tid) == Some(b'Z')
 }
 

@@ -118,6 +118,16 @@ impl SignalInfos {
         siginfos.find(|info| info.key == key).map(|info| info.siginfo)
     }
 
+    /// Whether a siginfo of this signal is kept.
+    pub(super) fn has(&self, pid: u32, signal: i32) -> bool {
+        let kept = self.lock();
+        kept.processes
+            .get(&pid)
+            .into_iter()
+            .flatten()
+            .any(|info| info.signal == signal)
+    }
+
     /// A process has ended.
     pub(super) fn forget(&self, pid: u32) {
         self.lock().processes.remove(&pid);

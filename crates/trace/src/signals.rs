@@ -69,6 +69,13 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
+    /// Notes a siginfo that a guest has supplied. One that names no sender would otherwise be discarded as the node's own.
+    pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
+        if siginfo::is_from_outside(info) {
+            self.siginfos.keep(pid, info[0].into(), info);
+        }
+    }
+
     /// Sends a guest a signal as home would.
     pub fn signal(&self, pid: u32, siginfo: &[u8; 128]) {
         let leader = self.mount.guests.leader_of(pid);

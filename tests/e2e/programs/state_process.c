@@ -1,8 +1,627 @@
 // Probes for the rows of crates/abi/src/state/process.rs.
 #include "state.h"
 
-PROBE(UMASK) {
+#include <asm/ldt.h>
+#include <fenv.h>
+#include <grp.h>
+#include <linux/capability.h>
+#include <linux/filter.h>
+#include <linux/keyctl.h>
+#include <linux/landlock.h>
+#include <linux/membarrier.h>
+#include <linux/seccomp.h>
+#include <linux/securebits.h>
+#include <sched.h>
+#include <sys/epoll.h>
+#include <sys/fsuid.h>
+#include <sys/personality.h>
+#include <sys/prctl.h>
+#include <sys/ptrace.h>
+#include <sys/rseq.h>
+#include <sys/socket.h>
+
+enum { SET_MDWE = 65, SET_MEMORY_MERGE = 67, GET_MEMORY_MERGE };
+
+static pthread_barrier_t barrier;
+
+// In a thread of move_with_thread(): returns after the move.
+static void await_move(void) {
+    pthread_barrier_wait(&barrier);
+    pthread_barrier_wait(&barrier);
+}
+
+static void *call_function(void *function) {
+    ((void (*)(void))function)();
+    return NULL;
+}
+
+static void move_with_thread(void (*function)(void)) {
+    pthread_t thread;
+    pthread_barrier_init(&barrier, NULL, 2);
+    pthread_create(&thread, NULL, call_function, function);
+    pthread_barrier_wait(&barrier);
+    move_here();
+    pthread_barrier_wait(&barrier);
+    pthread_join(thread, NULL);
+    puts("joined");
+}
+
+static sigset_t block(int signal) {
+    sigset_t set;
+    sigemptyset(&set);
+    sigaddset(&set, signal);
+    pthread_sigmask(SIG_BLOCK, &set, NULL);
+    return set;
+}
+
+// Prints and removes the pending instances of a signal.
+static void drain(int signal) {
+    sigset_t set = block(signal);
+    siginfo_t info;
+    while (sigtimedwait(&set, &info, &(struct timespec){0}) > 0)
+        printf("signal %d, code %d, value %d\n", signal, info.si_code, info.si_value.sival_int);
+    printf("no more of signal %d\n", signal);
+}
+
+static volatile sig_atomic_t handled;
+static void count_signal(int signal) { handled++; }
+
+PROBE(IDENTITY) {
+    pid_t pid = getpid(), parent = getppid(), group = getpgrp(), session = getsid(0);
+    move_here();
+    HOLDS(pid == getpid() && pid == gettid() && parent == getppid() && group == getpgrp() && session == getsid(0));
+}
+
+PROBE(CHILDREN) {
+    pid_t running = CHILD(pause()), exited = CHILD(exit(3));
+    MUST(waitid(P_PID, exited, &(siginfo_t){0}, WEXITED | WNOWAIT));
+    move_here();
+    wait_for("exited", exited);
+    kill(running, SIGTERM);
+    wait_for("running", running);
+}
+
+PROBE(CHILDREN__none) {
+    block(SIGCHLD);
+    move_here();
+    CALL(waitpid(-1, NULL, __WALL));
+    drain(SIGCHLD);
+}
+
+PROBE(CHILDREN__no_zombies) {
+    MUST(sigaction(SIGCHLD, &(struct sigaction){.sa_flags = SA_NOCLDWAIT}, NULL));
+    move_here();
+    CHILD();
+    WORKS(wait(NULL));
+}
+
+PROBE(REAPING) {
+    MUST(prctl(PR_SET_CHILD_SUBREAPER, 1));
+    MUST(prctl(PR_SET_PDEATHSIG, SIGUSR2));
+    move_here();
+    int value;
+    CALL((prctl(PR_GET_CHILD_SUBREAPER, &value), value));
+    CALL((prctl(PR_GET_PDEATHSIG, &value), value));
+}
+
+static void *sleep_forever(void *unused) {
+    for (;;)
+        pause();
+}
+
+// Moves a stopped job, as its shell sees it.
+static void move_stopped(int signal) {
+    struct gate ready = gate_new(), finish = gate_new();
+    pid_t child = CHILD({
+        setpgid(0, 0);
+        sigaction(SIGCONT, &(struct sigaction){.sa_handler = count_signal}, NULL);
+        pthread_create(&(pthread_t){0}, NULL, sleep_forever, NULL);
+        int watcher = MUST(epoll_create1(0));
+        MUST(epoll_ctl(watcher, EPOLL_CTL_ADD, socket(AF_UNIX, SOCK_DGRAM, 0), &(struct epoll_event){EPOLLIN}));
+        gate_open(&ready);
+        gate_wait(&finish);
+        puts("the child runs");
+        while (!handled)
+            usleep(1000);
+        exit(handled);
+    });
+    gate_wait(&ready);
+    int status;
+    kill(child, signal);
+    MUST(waitpid(child, &status, WUNTRACED));
+    print_status("child", status);
+    move_process(child);
+    gate_open(&finish);
+    CALL(waitpid(child, &status, WUNTRACED | WCONTINUED | WNOHANG));
+    HOLDS(until_state(child, 'T'));
+    char path[64];
+    snprintf(path, sizeof path, "/proc/%d/comm", child);
+    print_rest("name", open(path, O_RDONLY));
+    // Gives a child that wrongly runs the time to show it.
+    usleep(50000);
+    puts("continuing");
+    kill(child, SIGCONT);
+    wait_for("child", child);
+}
+
+PROBE(STOPPED__sigstop) { move_stopped(SIGSTOP); }
+PROBE(STOPPED__sigtstp) { move_stopped(SIGTSTP); }
+
+static void named_thread(void) {
+    static __thread volatile int local;
+    local = 5;
+    void *before, *after;
+    size_t length;
+    char name[16];
+    MUST(prctl(PR_SET_NAME, "worker"));
+    MUST(syscall(SYS_get_robust_list, 0, &before, &length));
+    await_move();
+    MUST(prctl(PR_GET_NAME, name));
+    MUST(syscall(SYS_get_robust_list, 0, &after, &length));
+    printf("%s %d %d\n", name, local, before == after);
+}
+
+PROBE(THREADS) { move_with_thread(named_thread); }
+
+static void *outlive(void *main_thread) {
+    pthread_join((pthread_t)main_thread, NULL);
+    move_here();
+    puts("alive");
+    exit(0);
+}
+
+PROBE(EXITED_MAIN_THREAD) {
+    pthread_create(&(pthread_t){0}, NULL, outlive, (void *)pthread_self());
+    pthread_exit(NULL);
+}
+
+static void holding_registers(void) {
+    long value = 0x1122334455667788, vector;
+    fesetround(FE_UPWARD);
+    // The first call resolves the symbol; the second one touches no vector register.
+    pthread_barrier_wait(&barrier);
+    __asm__ volatile("movq %0, %%xmm15" ::"r"(value));
+    pthread_barrier_wait(&barrier);
+    __asm__ volatile("movq %%xmm15, %0" : "=r"(vector));
+    printf("%lx %x %x\n", vector, fegetround(), __builtin_ia32_stmxcsr());
+}
+
+PROBE(REGISTERS) { move_with_thread(holding_registers); }
+
+PROBE(RSEQ) {
+    MUST(syscall(SYS_membarrier, MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED, 0, 0));
+    move_here();
+    CALL(syscall(SYS_membarrier, MEMBARRIER_CMD_PRIVATE_EXPEDITED, 0, 0));
+    // Fails because the C library's registration is in force.
+    CALL(syscall(SYS_rseq, (char *)__builtin_thread_pointer() + __rseq_offset, 32, 0, RSEQ_SIG));
+}
+
+PROBE(LDT) {
+    struct user_desc entry = {.limit = 1, .seg_32bit = 1};
+    OPTIONAL(syscall(SYS_modify_ldt, 1, &entry, sizeof entry));
+    move_here();
+    CALL(syscall(SYS_modify_ldt, 0, &entry, 8));
+}
+
+PROBE(INSTRUCTION_TRAPS) {
+    int mode;
+    MUST(prctl(PR_SET_TSC, PR_TSC_SIGSEGV));
+    move_here();
+    CALL((prctl(PR_GET_TSC, &mode), mode));
+}
+
+PROBE(SIGNAL_ACTIONS) {
+    stack_t stack = {.ss_sp = malloc(1 << 16), .ss_size = 1 << 16}, found;
+    MUST(sigaltstack(&stack, NULL));
+    struct sigaction action = {.sa_handler = count_signal, .sa_flags = SA_ONSTACK, .sa_mask = block(SIGUSR2)};
+    MUST(sigaction(SIGUSR1, &action, NULL));
+    signal(SIGTRAP, SIG_IGN);
+    move_here();
+    raise(SIGUSR1);
+    raise(SIGUSR2);
+    raise(SIGTRAP);
+    sigaction(SIGUSR1, NULL, &action);
+    sigaltstack(NULL, &found);
+    printf("%d %x %d %d\n", handled, action.sa_flags, sigismember(&action.sa_mask, SIGUSR2), found.ss_sp == stack.ss_sp);
+}
+
+// Queues a signal without a sender, as one from outside a pid namespace looks.
+static void queue_anonymous(int signal, int code) {
+    MUST(syscall(SYS_rt_tgsigqueueinfo, getpid(), gettid(), signal, &(siginfo_t){.si_signo = signal, .si_code = code}));
+}
+
+static void signalled_thread(void) {
+    sigset_t set = block(SIGRTMIN + 1);
+    signal(SIGRTMIN + 1, count_signal);
+    queue_anonymous(SIGRTMIN + 1, SI_QUEUE);
+    queue_anonymous(SIGRTMIN + 1, SI_USER);
+    raise(SIGTRAP);
+    await_move();
+    pthread_sigmask(SIG_UNBLOCK, &set, NULL);
+    CALL(handled);
+    drain(SIGTRAP);
+}
+
+PROBE(PENDING_SIGNALS) {
+    block(SIGRTMIN);
+    block(SIGTRAP);
+    block(SIGSEGV);
+    for (int value = 0; value < 3; value++)
+        MUST(sigqueue(getpid(), SIGRTMIN, (union sigval){value}));
+    kill(getpid(), SIGTRAP);
+    raise(SIGSEGV);
+    move_with_thread(signalled_thread);
+    drain(SIGRTMIN);
+    drain(SIGSEGV);
+}
+
+PROBE(MANY_PENDING_SIGNALS) {
+    sigset_t set = block(SIGRTMIN);
+    signal(SIGRTMIN, count_signal);
+    for (int i = 0; i < 1025; i++)
+        MUST(sigqueue(getpid(), SIGRTMIN, (union sigval){0}));
+    move_here();
+    sigprocmask(SIG_UNBLOCK, &set, NULL);
+    CALL(handled);
+}
+
+PROBE(TIMERS) {
+    timer_t timers[3];
+    struct itimerspec time = {{7, 0}, {1000, 0}};
+    struct itimerval interval = {{9, 0}, {1000, 0}};
+    sigset_t set = block(SIGALRM);
+    for (int i = 0; i < 3; i++)
+        MUST(timer_create(CLOCK_MONOTONIC, NULL, &timers[i]));
+    MUST(timer_delete(timers[1]));
+    MUST(timer_settime(timers[2], 0, &time, NULL));
+    MUST(setitimer(ITIMER_REAL, &interval, NULL));
+    move_here();
+    CALL(timer_gettime(timers[1], &time));
+    MUST(timer_gettime(timers[2], &time));
+    MUST(getitimer(ITIMER_REAL, &interval));
+    HOLDS(time.it_interval.tv_sec == 7 && time.it_value.tv_sec > 7);
+    HOLDS(interval.it_interval.tv_sec == 9 && interval.it_value.tv_sec > 9);
+    MUST(timer_settime(timers[0], 0, &(struct itimerspec){.it_value = {0, 1}}, NULL));
+    CALL(sigwaitinfo(&set, NULL));
+}
+
+static void profile(int notify) {
+    timer_t timer;
+    struct sigevent event = {.sigev_notify = notify, .sigev_signo = SIGPROF, ._sigev_un._tid = gettid()};
+    signal(SIGPROF, count_signal);
+    MUST(timer_create(CLOCK_THREAD_CPUTIME_ID, &event, &timer));
+    await_move();
+    MUST(timer_settime(timer, 0, &(struct itimerspec){.it_value = {0, 5000000}}, NULL));
+    while (!handled) {
+    }
+}
+
+static void profile_thread(void) { profile(SIGEV_THREAD_ID); }
+static void profile_process(void) { profile(SIGEV_SIGNAL); }
+PROBE(TIMERS__profiler) { move_with_thread(profile_thread); }
+PROBE(THREAD_CPU_TIMER) { move_with_thread(profile_process); }
+
+static long now_ns(clockid_t clock) {
+    struct timespec time;
+    clock_gettime(clock, &time);
+    return time.tv_sec * 1000000000 + time.tv_nsec;
+}
+
+PROBE(CLOCKS) {
+    long monotonic = now_ns(CLOCK_MONOTONIC), boot = now_ns(CLOCK_BOOTTIME);
+    move_here();
+    HOLDS(now_ns(CLOCK_MONOTONIC) >= monotonic && now_ns(CLOCK_BOOTTIME) >= boot);
+}
+
+static void set_capabilities(uint32_t effective, uint32_t permitted, uint32_t inheritable) {
+    struct __user_cap_data_struct data[2] = {{effective, permitted, inheritable}};
+    MUST(syscall(SYS_capset, &(struct __user_cap_header_struct){_LINUX_CAPABILITY_VERSION_3}, data));
+}
+
+// Creates a file that only user 1234 and group 77 may read.
+static void create_secret(void) {
+    write_file("secret", "text");
+    MUST(chown("secret", 1234, 77));
+    MUST(chmod("secret", 0640));
+    MUST(chmod(".", 0755));
+}
+
+static void print_credentials(void) {
+    unsigned ids[6], groups[64];
+    struct __user_cap_data_struct data[2];
+    getresuid(ids, ids + 1, ids + 2);
+    getresgid(ids + 3, ids + 4, ids + 5);
+    printf("users %d %d %d %d\n", ids[0], ids[1], ids[2], setfsuid(-1));
+    printf("groups %d %d %d %d and %d more\n", ids[3], ids[4], ids[5], setfsgid(-1), getgroups(64, groups));
+    MUST(syscall(SYS_capget, &(struct __user_cap_header_struct){_LINUX_CAPABILITY_VERSION_3}, data));
+    printf("capabilities %x %x %x %x\n", data[0].effective, data[0].permitted, data[0].inheritable, data[1].permitted);
+    CALL(prctl(PR_CAPBSET_READ, CAP_MKNOD));
+    CALL(prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_IS_SET, CAP_KILL, 0, 0));
+    CALL(prctl(PR_GET_SECUREBITS));
+    print_file("secret");
+}
+
+static void thread_with_credentials(void) {
+    await_move();
+    print_credentials();
+}
+
+static void move_with_credentials(void) {
+    int death_signal;
+    MUST(prctl(PR_SET_PDEATHSIG, SIGUSR2));
+    move_with_thread(thread_with_credentials);
+    print_credentials();
+    CALL((prctl(PR_GET_PDEATHSIG, &death_signal), death_signal));
+}
+
+ROOT_PROBE(IDS__saved_and_file_system) {
+    create_secret();
+    MUST(setresgid(0, 0, 12));
+    MUST(setresuid(0, 0, 22));
+    setfsgid(13);
+    setfsuid(23);
+    move_with_credentials();
+}
+
+ROOT_PROBE(IDS__effective) {
+    create_secret();
+    MUST(seteuid(21));
+    move_with_credentials();
+    CALL(seteuid(0));
+}
+
+ROOT_PROBE(IDS__dropped) {
+    create_secret();
+    MUST(setgroups(2, (gid_t[]){76, 77}));
+    MUST(setgid(10));
+    MUST(setuid(20));
+    move_with_credentials();
+    CALL(setuid(0));
+}
+
+ROOT_PROBE(CAPABILITIES__none) {
+    create_secret();
+    set_capabilities(0, 0, 0);
+    move_with_credentials();
+}
+
+ROOT_PROBE(CAPABILITIES__some) {
+    create_secret();
+    MUST(prctl(PR_CAPBSET_DROP, CAP_MKNOD));
+    MUST(prctl(PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP | SECBIT_KEEP_CAPS));
+    set_capabilities(1 << CAP_CHOWN, 1 << CAP_CHOWN | 1 << CAP_KILL | 1 << CAP_DAC_OVERRIDE, 1 << CAP_KILL);
+    MUST(prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, CAP_KILL, 0, 0));
+    move_with_credentials();
+}
+
+ROOT_PROBE(PRIVILEGES_LOST_ON_EXEC__capabilities) {
+    create_secret();
+    MUST(prctl(PR_SET_KEEPCAPS, 1));
+    MUST(setuid(20));
+    set_capabilities(1 << CAP_DAC_OVERRIDE, 1 << CAP_DAC_OVERRIDE, 0);
+    move_with_credentials();
+}
+
+ROOT_PROBE(PRIVILEGES_LOST_ON_EXEC__saved_id) {
+    create_secret();
+    MUST(setresuid(20, 20, 22));
+    move_with_credentials();
+}
+
+static void other_file_group(void) {
+    setfsgid(13);
+    await_move();
+    CALL(setfsgid(0));
+}
+
+ROOT_PROBE(THREAD_CREDENTIALS) { move_with_thread(other_file_group); }
+
+PROBE(NO_NEW_PRIVILEGES) {
+    MUST(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
+    MUST(prctl(PR_SET_KEEPCAPS, 1));
+    move_here();
+    CALL(prctl(PR_GET_NO_NEW_PRIVS, 0, 0, 0, 0));
+    CALL(prctl(PR_GET_KEEPCAPS));
+}
+
+ROOT_PROBE(NOT_DUMPABLE) {
+    MUST(prctl(PR_SET_DUMPABLE, 0));
+    move_here();
+    CALL(prctl(PR_GET_DUMPABLE));
+}
+
+PROBE(KEYRING) {
+    long keyring = OPTIONAL(syscall(SYS_keyctl, KEYCTL_GET_KEYRING_ID, KEY_SPEC_PROCESS_KEYRING, 1));
+    move_here();
+    HOLDS(keyring == syscall(SYS_keyctl, KEYCTL_GET_KEYRING_ID, KEY_SPEC_PROCESS_KEYRING, 0));
+}
+
+static void install_filter(void) {
+    struct sock_filter allow = BPF_STMT(BPF_RET, SECCOMP_RET_ALLOW);
+    MUST(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
+    MUST(prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &(struct sock_fprog){1, &allow}));
+}
+
+static void filtered_thread(void) {
+    install_filter();
+    await_move();
+}
+
+PROBE(SECCOMP) {
+    install_filter();
+    move_here();
+    CALL(prctl(PR_GET_SECCOMP));
+}
+
+PROBE(SECCOMP__thread) { move_with_thread(filtered_thread); }
+
+PROBE(USER_DISPATCH) {
+    static char selector = SYSCALL_DISPATCH_FILTER_ALLOW;
+    OPTIONAL(prctl(PR_SET_SYSCALL_USER_DISPATCH, PR_SYS_DISPATCH_ON, 0, 0, &selector));
+    move_here();
+    puts("alive");
+}
+
+PROBE(ACCESS_RULES) {
+    write_file("file", "text");
+    uint64_t denied = LANDLOCK_ACCESS_FS_WRITE_FILE;
+    int ruleset = OPTIONAL(syscall(SYS_landlock_create_ruleset, &denied, sizeof denied, 0));
+    MUST(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
+    MUST(syscall(SYS_landlock_restrict_self, ruleset, 0));
+    close(ruleset);
+    move_here();
+    WORKS(open("file", O_WRONLY));
+}
+
+static void move_unshared(int flags) {
+    OPTIONAL(unshare(flags));
+    move_here();
+    puts("alive");
+}
+
+ROOT_PROBE(NAMESPACE__ipc) { move_unshared(CLONE_NEWIPC); }
+ROOT_PROBE(NAMESPACE__of_children) { move_unshared(CLONE_NEWPID); }
+
+ROOT_PROBE(UTS_NAMESPACE) {
+    char name[65];
+    OPTIONAL(unshare(CLONE_NEWUTS));
+    MUST(sethostname("private", 7));
+    move_here();
+    gethostname(name, sizeof name);
+    puts(name);
+}
+
+PROBE(TRACER) {
+    pid_t child = CHILD(sleep_forever(NULL));
+    MUST(ptrace(PTRACE_ATTACH, child, 0, 0));
+    MUST(waitpid(child, NULL, __WALL));
+    move_process(child);
+    CALL(ptrace(PTRACE_DETACH, child, 0, 0));
+    kill(child, SIGKILL);
+    wait_for("child", child);
+}
+
+PROBE(DENY_WRITE_EXECUTE) {
+    OPTIONAL(prctl(SET_MDWE, 1, 0, 0, 0));
+    move_here();
+    WORKS(mmap(NULL, 4096, PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0));
+}
+
+PROBE(DIRECTORY) {
+    write_file("file", "text");
     umask(027);
     move_here();
+    print_file("file");
     CALL(umask(0));
+}
+
+ROOT_PROBE(ROOT_DIRECTORY) {
+    write_file("file", "text");
+    MUST(chroot("."));
+    move_here();
+    print_file("/file");
+}
+
+// Starts a task that sleeps without using the C library's thread state.
+static pid_t clone_sleeper(int flags) {
+    static char stack[1 << 16];
+    return MUST(clone((int (*)(void *))pause, stack + sizeof stack, flags, NULL));
+}
+
+PROBE(THREAD_DIRECTORY) {
+    clone_sleeper(CLONE_VM | CLONE_SIGHAND | CLONE_THREAD | CLONE_FILES);
+    move_here();
+    puts("alive");
+}
+
+PROBE(SHARED_DIRECTORY) {
+    pid_t child = clone_sleeper(CLONE_FS | SIGCHLD);
+    move_here();
+    kill(child, SIGKILL);
+    wait_for("child", child);
+}
+
+PROBE(LIMITS) {
+    int resources[] = {RLIMIT_NOFILE, RLIMIT_CPU, RLIMIT_MSGQUEUE, RLIMIT_FSIZE};
+    struct rlimit limit = {500, 600};
+    for (int i = 0; i < 4; i++)
+        MUST(setrlimit(resources[i], &limit));
+    move_here();
+    for (int i = 0; i < 4; i++) {
+        MUST(getrlimit(resources[i], &limit));
+        printf("%ld %ld\n", limit.rlim_cur, limit.rlim_max);
+    }
+}
+
+PROBE(PERSONALITY) {
+    MUST(personality(ADDR_NO_RANDOMIZE));
+    move_here();
+    CALL(personality(0xffffffff));
+}
+
+static void set_priorities(int nice, int level) {
+    MUST(setpriority(PRIO_PROCESS, 0, nice));
+    MUST(syscall(SYS_ioprio_set, 1, 0, 2 << 13 | level));
+}
+
+static void print_priorities(void) { printf("%d %lx\n", getpriority(PRIO_PROCESS, 0), syscall(SYS_ioprio_get, 1, 0)); }
+
+static void nice_thread(void) {
+    set_priorities(getpriority(PRIO_PROCESS, getpid()) + 1, 6);
+    await_move();
+    print_priorities();
+}
+
+PROBE(NICE) {
+    set_priorities(getpriority(PRIO_PROCESS, 0) + 1, 5);
+    move_with_thread(nice_thread);
+    print_priorities();
+}
+
+static void idle_thread(void) {
+    MUST(sched_setscheduler(0, SCHED_IDLE, &(struct sched_param){0}));
+    await_move();
+    CALL(sched_getscheduler(0));
+}
+
+PROBE(POLICY) {
+    MUST(sched_setscheduler(0, SCHED_BATCH | SCHED_RESET_ON_FORK, &(struct sched_param){0}));
+    move_with_thread(idle_thread);
+    CALL(sched_getscheduler(0));
+}
+
+ROOT_PROBE(REAL_TIME) {
+    OPTIONAL(sched_setscheduler(0, SCHED_RR, &(struct sched_param){1}));
+    move_here();
+    CALL(sched_getscheduler(0));
+}
+
+PROBE(OOM_SCORE) {
+    write_file("/proc/self/oom_score_adj", "1000");
+    move_here();
+    print_file("/proc/self/oom_score_adj");
+}
+
+static void tuned_thread(void) {
+    MUST(prctl(PR_SET_TIMERSLACK, 8888));
+    MUST(prctl(PR_MCE_KILL, PR_MCE_KILL_SET, PR_MCE_KILL_EARLY, 0, 0));
+    prctl(PR_SET_SPECULATION_CTRL, PR_SPEC_STORE_BYPASS, PR_SPEC_FORCE_DISABLE, 0, 0);
+    prctl(PR_SET_SPECULATION_CTRL, PR_SPEC_INDIRECT_BRANCH, PR_SPEC_DISABLE, 0, 0);
+    await_move();
+    CALL(prctl(PR_GET_TIMERSLACK));
+    CALL(prctl(PR_MCE_KILL_GET, 0, 0, 0, 0));
+    CALL(prctl(PR_GET_SPECULATION_CTRL, PR_SPEC_STORE_BYPASS, 0, 0, 0));
+    CALL(prctl(PR_GET_SPECULATION_CTRL, PR_SPEC_INDIRECT_BRANCH, 0, 0, 0));
+}
+
+PROBE(TUNING) {
+    write_file("/proc/self/coredump_filter", "21");
+    MUST(prctl(PR_SET_TIMERSLACK, 7777));
+    MUST(prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0));
+    prctl(SET_MEMORY_MERGE, 1, 0, 0, 0);
+    move_with_thread(tuned_thread);
+    print_file("/proc/self/coredump_filter");
+    CALL(prctl(PR_GET_TIMERSLACK));
+    CALL(prctl(PR_GET_THP_DISABLE, 0, 0, 0, 0));
+    CALL(prctl(GET_MEMORY_MERGE, 0, 0, 0, 0));
 }

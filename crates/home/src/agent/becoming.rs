@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use afield_image::sys::memory;
 use afield_image::sys::ptrace::{self, Resume};
-use afield_image::{Image, Restore, ThreadId};
+use afield_image::{Credentials, Image, Restore, ThreadId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::sys::process;
@@ -77,25 +77,31 @@ pub(super) fn remake(
 /// A child of a deputy that is to become the guest's program for a moment.
 #[derive(Debug)]
 pub(super) struct Trial {
+    /// Zero until it has reported.
     pid: i32,
-    /// It has written a byte when it is ready, waits for one, and writes an errno if the program cannot be executed.
+    /// The deputy's, which the program is to have.
+    pub(super) credentials: Credentials,
+    /// It writes its pid when it is ready, waits for a byte, and writes an errno if the program cannot be executed.
     channel: OwnedFd,
 }
 
 impl Trial {
-    pub(super) fn new(pid: u32, channel: OwnedFd) -> Self {
+    pub(super) fn new(credentials: Credentials, channel: OwnedFd) -> Self {
         Self {
-            pid: pid as i32,
+            pid: 0,
+            credentials,
             channel,
         }
     }
 
     /// An error says what is refused to it, and would be to the deputy.
-    pub(super) fn run(self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
+    pub(super) fn run(mut self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
         let failed = |error: &dyn std::fmt::Display| format!("a process for a trial: {error}");
-        if !self.has_words() || rustix::io::read(&self.channel, &mut [0]) != Ok(1) {
+        let mut pid = [0; 4];
+        if !self.has_words() || rustix::io::read(&self.channel, &mut pid) != Ok(4) {
             return Err(failed(&"it does not begin"));
         }
+        self.pid = i32::from_ne_bytes(pid);
         ptrace::seize(self.pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
         let outcome = self.become_program(image, parts);
         self.end();
@@ -139,9 +145,7 @@ impl Trial {
         let mut notes = Vec::new();
         if let Some((leader, others)) = image.threads.split_first_mut() {
             for timer in &mut image.timers {
-                if timer.thread == leader.id as i32 {
-                    timer.thread = self.pid;
-                }
+                timer.rename_thread(leader.id as i32, self.pid);
             }
             leader.id = id.inner;
             notes.extend(others.iter().map(|thread| (thread.clear_tid, thread.id)));

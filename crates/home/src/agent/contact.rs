@@ -171,7 +171,15 @@ impl Session {
         lock(&deputy.status).stopping = true;
         self.node.hold(deputy.pid)?;
         let signal = signal as u32;
-        self.tell(deputy, 0, &ToDeputy::Stop { signal }, None)
+        self.tell(
+            deputy,
+            0,
+            &ToDeputy::Stop {
+                signal,
+                agent: std::process::id(),
+            },
+            None,
+        )
     }
 }
 

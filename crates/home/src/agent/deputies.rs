@@ -96,6 +96,10 @@ pub struct EntryStatus {
     pub stopping: bool,
     /// It was found stopped by somebody else.
     pub held: bool,
+    /// It is stopped, but works for a move.
+    pub runs_while_stopped: bool,
+    /// The thread that runs it meanwhile.
+    pub runner: Option<super::stopped::Runner>,
     /// Keeps its program's file as it is.
     pub executes: Option<Arc<Executed>>,
     /// Root is a user like others to it (`SECBIT_NOROOT`).

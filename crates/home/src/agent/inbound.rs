@@ -277,9 +277,12 @@ fn come_home(
     }
     drop(shared);
     watcher(Progress::Making)?;
-    for (passage, guest) in party.members.iter().zip(&guests) {
+    for (passage, guest) in party.members.iter().zip(&mut guests) {
         let trial = Homecoming::of(passage).ask(ToDeputy::Return(Box::new(guest.luggage.clone())));
-        let tried = trial.and_then(|trial| trial.run(&guest.image, &guest.parts()));
+        let tried = trial.and_then(|trial| {
+            guest.image.credentials = Some(trial.credentials.clone());
+            trial.run(&guest.image, &guest.parts())
+        });
         tried.map_err(|why| party.blame(passage, why))?;
     }
     // A user who has changed their mind still can.
@@ -420,7 +423,7 @@ impl<'a> Homecoming<'a> {
         let pid = self.deputy.pid;
         let root = std::fs::read_link(format!("/proc/{pid}/root"));
         if root.map_err(|error| format!("its root directory: {error}"))? != Path::new("/") {
-            return Err("it has another root directory (chroot)".into());
+            return Err(afield_abi::state::process::ROOT_DIRECTORY.refusal("").into());
         }
         if is_unasked && guest.spawn.descriptors.iter().any(is_directory) {
             return Err("it walks through directories, and might not know them again".into());
@@ -476,7 +479,7 @@ impl<'a> Homecoming<'a> {
                 .first()
                 .map_or_else(Vec::new, |thread| thread.name.clone()),
             umask: guest.spawn.umask,
-            limits: guest.spawn.limits.iter().map(|limit| limit.0).collect(),
+            limits: guest.spawn.limits,
             agent: std::process::id(),
             locked: record_locks(self.deputy.pid),
         };
@@ -614,7 +617,7 @@ impl<'a> Homecoming<'a> {
             };
             match message {
                 FromDeputy::Prepared(answer) => {
-                    let trial = |pid| Some(Trial::new(pid, descriptor?));
+                    let trial = |credentials: Box<_>| Some(Trial::new(*credentials, descriptor?));
                     let answer = answer.map(trial).transpose();
                     return Ok(answer.map_or(Heard::Nothing, Heard::Answer));
                 }
@@ -641,6 +644,7 @@ impl<'a> Homecoming<'a> {
         guardian: Option<(&Agent, &Guardian)>,
     ) -> Result<Vec<ThreadId>, String> {
         let pid = self.deputy.pid as i32;
+        super::stopped::detach(self.deputy);
         ptrace::seize(pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
         let told = self.source.tell(self.deputy, 0, &ToDeputy::Become, None);
         told.map_err(|error| error.to_string())?;

@@ -51,6 +51,7 @@ mod shared;
 mod spares;
 mod spread;
 mod stand_ins;
+mod stopped;
 mod streams;
 mod switchboard;
 #[cfg(test)]

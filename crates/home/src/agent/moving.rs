@@ -9,6 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_abi::state::process as rows;
+use afield_image::Privileges;
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::{Inherited, presentable};
 use afield_rpc::CallError;
@@ -25,6 +27,7 @@ use super::patience::Patience;
 use super::precopy::Precopy;
 use super::removed::{Aliases, as_path};
 use super::session::Session;
+use super::stopped::{Awake, check_awake};
 use super::{Agent, lock};
 use crate::messages::FromDeputy;
 use crate::place::Place;
@@ -180,6 +183,8 @@ pub(super) struct Passage {
     pub(super) target: Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
     aliases: Aliases,
+    /// Runs the deputy if it is stopped, or says why that is impossible.
+    pub(super) awake: Result<Option<Awake>, Refusal>,
 }
 
 impl Passage {
@@ -187,6 +192,7 @@ impl Passage {
         Self {
             source: Arc::clone(source),
             target: Arc::clone(target),
+            awake: Awake::new(source, &deputy),
             deputy,
             aliases: Aliases::new(target),
         }
@@ -317,6 +323,7 @@ impl Passage {
             true => Failure::Busy(refusal),
             false => Failure::Refused(refusal),
         })?;
+        check_awake(&self.deputy)?;
         from.end_spares(&self.deputy).map_err(|error| error.to_string())?;
         from.stand_ins.check(pid)?;
         match guest.spawn.pid == pid {
@@ -343,7 +350,7 @@ impl Passage {
         let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
         let root = std::fs::read_link(format!("/proc/{pid}/root")).map_err(failed("its root directory"))?;
         if root != Path::new("/") {
-            return Err("it has another root directory (chroot)".to_owned());
+            return Err(rows::ROOT_DIRECTORY.refusal(""));
         }
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(failed("its deputy"))?;
         for (name, ids) in [("Uid:", 0..3), ("Gid:", 3..6)] {
@@ -469,12 +476,22 @@ impl Passage {
         self.source.let_go(deputy);
         self.renumber_locks();
         let way = self.target.files.end_start(pid);
-        let news = {
+        let (news, is_stopped) = {
             let mut status = lock(&deputy.status);
             status.directory = way;
             status.has_area = false;
-            status.news.take().unwrap_or_default()
+            // The target has not been told yet.
+            status.nice = 0;
+            (
+                status.news.take().unwrap_or_default(),
+                status.held || status.stopping,
+            )
         };
+        self.target.adopt_privileges(pid);
+        if is_stopped {
+            // If the link is gone, the session ends and reports that.
+            let _ = self.target.node.hold(pid);
+        }
         self.deliver(&self.target, news);
         Ok(())
     }
@@ -568,6 +585,19 @@ fn transfer(
         let _ = source.node.departed(deputy.pid);
     }
     Ok(bytes)
+}
+
+impl Session {
+    /// Has the file service honor the credentials of a process that has arrived, as if it had changed them here.
+    pub(super) fn adopt_privileges(&self, pid: u32) {
+        let of = |pid: u32| Privileges::of(pid as i32).ok();
+        if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {
+            self.files.mix();
+            self.files.rights_changed(pid);
+            // If the link is gone, the session ends and reports that.
+            let _ = self.node.rights_differ();
+        }
+    }
 }
 
 /// What a node says, or why it does not.

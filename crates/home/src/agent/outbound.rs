@@ -16,9 +16,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_abi::state::process as rows;
 use afield_export::files::rights::Rights;
 use afield_image::sys::{memory, ptrace};
-use afield_image::{Call, Caller, Held, Image, Injector, Pages, Program, capture, replace};
+use afield_image::{Call, Caller, Held, Image, Injector, Pages, Program, check_confinement, replace};
 use afield_link::frame::Kind;
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::{
@@ -53,9 +54,6 @@ use sharing::{Natives, SharedObjects};
 
 /// What a process at home is called in a [`Moved`].
 pub(super) const HOME: &str = "home";
-
-/// Kernel objects that a process's siblings may have in common with it only within one of these.
-const NAMESPACES: [&str; 5] = ["mnt", "pid", "user", "ipc", "net"];
 
 impl Agent {
     /// The job of a process that is about to be afield: that of its parent, if that is afield, and nobody supervises it.
@@ -200,9 +198,16 @@ impl Agent {
             ..
         } in members
         {
+            let name = order.name.clone();
             match arrival.commit(|| process.execute_deputy(&image, &closed_on_execve, order, &arrival.deputy))
             {
-                Ok(()) => gone.push((Arc::clone(&arrival.deputy), bytes)),
+                Ok(()) => {
+                    target.adopt_privileges(process.pid);
+                    if process.held.is_group_stopped {
+                        super::stopped::start_deputy(target, &arrival.deputy, &name);
+                    }
+                    gone.push((Arc::clone(&arrival.deputy), bytes));
+                }
                 Err(why) if gone.is_empty() => return Err(blame(pid, process.pid, why).into()),
                 // The others cannot return, and it must not continue with a separate copy of their memory.
                 Err(why) => {
@@ -255,33 +260,24 @@ impl Session {
 
 /// Only those are moved whose surroundings are the agent's own. A process of a job that is spread has its supervisor's filter, which may stay.
 fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
-    let gone = |_| format!("there is no process {pid}");
     let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(gone)?;
+    let threads =
+        fs::read_dir(format!("/proc/{pid}/task")).map_err(|_| format!("there is no process {pid}"))?;
+    if crate::proc::stat_field(pid, 3).as_deref() == Some("Z") && threads.count() > 1 {
+        return Err(rows::EXITED_MAIN_THREAD.refusal("").into());
+    }
     let program = link(&pid.to_string(), "exe").map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => "it is another user's, or has more rights than you".to_owned(),
+        io::ErrorKind::PermissionDenied => format!(
+            "it is another user's, has more rights than you, or {}",
+            rows::NOT_DUMPABLE.refusal("")
+        ),
         _ => "it has no program: it belongs to the kernel, or has ended".to_owned(),
     })?;
     if link("self", "exe").is_ok_and(|own| own == program) {
         // `afield run` is about to begin its program, or the program has just ended.
         return Err(Refusal::temporary("it is afield itself"));
     }
-    for name in NAMESPACES {
-        let place = format!("ns/{name}");
-        if link(&pid.to_string(), &place).ok() != link("self", &place).ok() {
-            return Err(format!("it is in a container: it has another {name} namespace").into());
-        }
-    }
-    if link(&pid.to_string(), "root").ok() != link("self", "root").ok() {
-        return Err("it has another root directory (chroot)".into());
-    }
-    let count = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Seccomp_filters:"));
-    match count.map_or(Ok(0), |count| count.trim().parse::<u32>()) {
-        Ok(count) if count <= u32::from(is_spread) => Ok(()),
-        _ => Err("it has a system-call filter (seccomp)".into()),
-    }
+    check_confinement(pid as i32, is_spread.into()).map_err(|refusal| refusal.to_string().into())
 }
 
 /// A stopped process whose copy on the node is waiting for its memory.
@@ -395,13 +391,9 @@ impl Process {
         shared: &SharedObjects,
     ) -> Result<Member<'a>, Failure> {
         let pid = self.pid;
-        let mut image =
-            capture(&self.held.threads, &self.held.sleepers).map_err(|refusal| refusal.to_string())?;
-        let rights = Rights::of(pid).ok_or("it has ended")?;
-        if rights.after_exec(false).sets()[1] != rights.sets()[1] {
-            return Err("it has capabilities that it would lose".into());
-        }
+        let mut image = self.held.image().map_err(|refusal| refusal.to_string())?;
         shared.locate(&mut image);
+        shared.aliases.carry_removed_code(pid, &mut image)?;
         let carried = shared.descriptors(pid)?;
         let open = Open::of(pid, &carried.descriptors, &mut image)?;
         let bytes_precopy = precopy.as_ref().map(|precopy| precopy.bytes);
@@ -434,8 +426,6 @@ impl Process {
                 .first()
                 .map_or_else(Vec::new, |thread| thread.name.clone()),
             arguments,
-            capabilities: rights.sets(),
-            holder: 0,
             runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
         };
         Ok(Member {
@@ -481,7 +471,7 @@ impl Process {
         &mut self,
         image: &Image,
         closed_on_execve: &[u32],
-        mut order: Order,
+        order: Order,
         deputy: &DeputyEntry,
     ) -> Result<Vec<Vec<u8>>, String> {
         let channel = self.channel.ok_or("it has no channel")?;
@@ -501,15 +491,12 @@ impl Process {
             ],
             environment: environment.map(<[u8]>::to_vec).collect(),
         };
-        let holder =
+        let news =
             replace(&self.held.threads, image, &kept, &program).map_err(|refusal| refusal.to_string())?;
         self.channel = None;
         // All that comes from now on is the guest's.
         let _ = ptrace::set_blocked(self.pid as i32, u64::MAX);
-        order.holder = holder.pid as u32;
-        let news = holder.news.iter().map(|signal| signal.0.clone()).collect();
-        // The program on the node has all of its memory.
-        drop(holder);
+        let news = news.into_iter().map(|signal| signal.0).collect();
         // If it cannot be told it ends, and its guest with it.
         let _ = deputy.tell_first(&order);
         self.held.release();

@@ -24,6 +24,7 @@ pub(super) struct Party<'a> {
 impl Passage {
     /// The pids of the guest's group.
     pub(super) fn group(&self) -> Result<Vec<u32>, Refusal> {
+        self.awake.as_ref().map_err(Refusal::clone)?;
         group::members(&mut Party::new(self, false), &[self.deputy.pid])
     }
 }
@@ -95,6 +96,7 @@ impl Source for Party<'_> {
                 .ok_or_else(|| Refusal::temporary("it is starting or ending"))?,
         };
         let member = Passage::new(source, target, deputy);
+        member.awake.as_ref().map_err(Refusal::clone)?;
         member.keep_news()?;
         let departed = member.depart(self.follows && self.is_named(&member));
         self.members.push(member);

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use afield_image::Image;
 use afield_link::sharing::ALIAS_PREFIX;
 use rustix::fs::{Mode, OFlags};
 
@@ -65,6 +66,23 @@ impl Aliases {
             target: Arc::clone(target),
             ids: Mutex::default(),
         }
+    }
+
+    /// Makes the removed executable and libraries of a stopped process at home available to the target.
+    pub(super) fn carry_removed_code(&self, pid: u32, image: &mut Image) -> Result<(), String> {
+        if let Some(file) = image
+            .files
+            .get_mut(image.executable as usize)
+            .filter(|file| file.deleted && !file.memory)
+        {
+            let executable = open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?;
+            file.path = self
+                .path_to(executable)
+                .map_err(|why| format!("it executes {why}"))?;
+        }
+        image
+            .copy_removed_files(pid as i32)
+            .map_err(|error| error.to_string())
     }
 
     /// A path by which the target can open a file: its own, or else an alias.

@@ -142,7 +142,15 @@ impl Home for Server<'_> {
         match self.session.deputy(pid) {
             Some(deputy) => {
                 lock(&deputy.status).stopping = true;
-                self.session.tell(&deputy, 0, &ToDeputy::Stop { signal }, None)
+                self.session.tell(
+                    &deputy,
+                    0,
+                    &ToDeputy::Stop {
+                        signal,
+                        agent: std::process::id(),
+                    },
+                    None,
+                )
             }
             None => Ok(self.session.node.release(pid)?),
         }

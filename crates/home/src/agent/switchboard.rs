@@ -252,12 +252,15 @@ impl Session {
                 }
             }
             FromDeputy::Released => {
-                {
+                let is_held = {
                     let mut status = lock(&deputy.status);
                     status.stopping = false;
-                    status.held = false;
+                    status.held = status.runs_while_stopped;
+                    status.held
+                };
+                if !is_held {
+                    self.node.release(pid)?;
                 }
-                self.node.release(pid)?;
             }
             FromDeputy::Ready { handle, events, look } => {
                 self.node.ready(pid, handle, events, look)?;
@@ -362,7 +365,7 @@ impl Session {
             {
                 let status = lock(&deputy.status);
                 // One that has been asked to stop itself says when it runs again.
-                if status.stopping || !status.started || status.news.is_some() {
+                if status.stopping || status.runs_while_stopped || !status.started || status.news.is_some() {
                     continue;
                 }
             }
@@ -373,7 +376,7 @@ impl Session {
                 let mut status = lock(&deputy.status);
                 let other_nice = std::mem::replace(&mut status.nice, nice) != nice;
                 // It may have been asked to stop itself since.
-                let other_stop = !status.stopping && status.held != stopped;
+                let other_stop = !status.stopping && !status.runs_while_stopped && status.held != stopped;
                 if other_stop {
                     status.held = stopped;
                 }

@@ -10,8 +10,10 @@ use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 use afield_abi::syscalls::HOME_LIMITS;
+use afield_image::Credentials;
 use afield_link::making::{self, OwnObjects};
 use afield_link::open_files;
 use afield_link::wire::{Descriptor, Inherited, plain_error};
@@ -37,8 +39,8 @@ pub struct Luggage {
     pub name: Vec<u8>,
     /// File mode creation mask.
     pub umask: u32,
-    /// Soft limits, by their numbers.
-    pub limits: Vec<u64>,
+    /// Soft and hard limits, by their numbers.
+    pub limits: Vec<(u64, u64)>,
     /// Who is going to trace it.
     pub agent: u32,
     /// Inodes of files on which it has record locks. The kernel drops them when the process closes any descriptor of the file.
@@ -62,9 +64,15 @@ pub(super) struct Homecoming {
 }
 
 impl Homecoming {
-    /// Opens everything, and makes a child for the trial. It is ready when it has written a byte to the channel that is returned, becomes the program when it reads one, and writes an errno if that
+    /// Opens everything, and makes a child for the trial. It is ready when it has written its pid to the channel that is returned, becomes the program when it reads a byte, and writes an errno if that
     /// fails. An error says what cannot be had.
-    pub(super) fn prepare(&mut self, deputy: &Deputy, luggage: Luggage) -> Result<(u32, OwnedFd), String> {
+    pub(super) fn prepare(
+        &mut self,
+        deputy: &Deputy,
+        luggage: Luggage,
+    ) -> Result<(Credentials, OwnedFd), String> {
+        let credentials = Credentials::own().map_err(|error| error.to_string())?;
+        credentials.check().map_err(|refusal| refusal.to_string())?;
         let files = std::mem::take(&mut self.files);
         let prepared = self.prepared.insert(Prepared::new(deputy, luggage, &files)?);
         let failed = |error: std::io::Error| format!("a process for a trial: {error}");
@@ -87,15 +95,25 @@ impl Homecoming {
                 self.trial = Some(pid);
                 // It is stopped before it is told to go.
                 signals::allow_tracer(prepared.luggage.agent);
-                Ok((pid, agents.into()))
+                Ok((credentials, agents.into()))
             }
             Forked::Child => {
                 drop(agents);
-                process::end_with_parent(libc::SIGKILL);
+                exit_with(parent);
+                // `execve` sets a process's exit signal to `SIGCHLD`, which the program must not receive. So the
+                // trial is a grandchild, and this process exits without a signal.
+                let parent = std::process::id();
+                match process::fork_raw(0, false) {
+                    Ok(Forked::Child) => exit_with(parent),
+                    Ok(Forked::Parent(trial)) => {
+                        process::close_all_but(&[]);
+                        process::reap(trial);
+                        process::exit(0)
+                    }
+                    Err(_) => process::exit(0),
+                }
                 signals::allow_tracer(prepared.luggage.agent);
-                let is_wanted = rustix::process::getppid()
-                    .is_some_and(|pid| pid.as_raw_nonzero().get() as u32 == parent)
-                    && rustix::io::write(&childs, &[0]).is_ok()
+                let is_wanted = rustix::io::write(&childs, &std::process::id().to_ne_bytes()).is_ok()
                     && rustix::io::read(&childs, &mut [0]) == Ok(1);
                 if is_wanted {
                     let errno = prepared.go(Some(&childs));
@@ -109,6 +127,8 @@ impl Homecoming {
     /// The child is not needed any more.
     pub(super) fn end_trial(self) {
         if let Some(child) = self.trial {
+            // It exits when it has reaped the trial, which would otherwise become an orphan.
+            process::await_end(child, Duration::from_secs(1));
             process::kill_and_reap(child);
         }
     }
@@ -120,6 +140,14 @@ impl Homecoming {
         if let Some(prepared) = prepared {
             prepared.go(None);
         }
+    }
+}
+
+/// Ends the calling process when its parent exits, or now if it already has.
+fn exit_with(parent: u32) {
+    process::end_with_parent(libc::SIGKILL);
+    if std::os::unix::process::parent_id() != parent {
+        process::exit(0);
     }
 }
 
@@ -318,10 +346,10 @@ impl Prepared {
             }
         }
         process::set_umask(luggage.umask);
-        for (resource, &soft) in (0..).zip(&luggage.limits) {
+        for (resource, &limit) in (0..).zip(&luggage.limits) {
             // The others are the deputy's.
             if !HOME_LIMITS.contains(&resource) {
-                process::set_soft_limit(resource, soft);
+                process::lower_limit(resource, limit);
             }
         }
         let name = CString::new(luggage.name.as_slice()).unwrap_or_default();

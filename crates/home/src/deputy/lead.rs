@@ -183,7 +183,10 @@ impl Lead {
                 deputy.end_spares();
                 deputy.die(status)
             }
-            ToDeputy::Stop { signal } => deputy.stop(signal),
+            ToDeputy::Stop { signal, agent } => {
+                signals::allow_tracer(agent);
+                deputy.stop(signal);
+            }
             ToDeputy::ChildUsage { pid, usage } => deputy.children.ended(pid, usage),
             ToDeputy::ChildIsHome { pid } => deputy.children.is_home(pid),
             ToDeputy::Reap { pid } => deputy.reap(pid),
@@ -273,7 +276,7 @@ impl Lead {
             ToDeputy::ReturnFile => self.homecoming.files.push(self.incoming.take_descriptor()?),
             ToDeputy::Return(luggage) => {
                 let (answer, channel) = match self.homecoming.prepare(deputy, *luggage) {
-                    Ok((child, channel)) => (Ok(child), Some(channel)),
+                    Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
                     Err(why) => (Err(why), None),
                 };
                 deputy.tell_with(0, &FromDeputy::Prepared(answer), channel.as_ref());

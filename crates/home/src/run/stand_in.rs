@@ -8,7 +8,6 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use afield_export::files::rights;
 use afield_link::wire;
 use serde::{Deserialize, Serialize};
 
@@ -31,10 +30,6 @@ pub(crate) struct Order {
     /// The program's name, and its arguments with a NUL after each, for `ps`.
     pub name: Vec<u8>,
     pub arguments: Vec<u8>,
-    /// Effective, permitted and inheritable capabilities that it has had.
-    pub capabilities: [u64; 3],
-    /// A child that has kept its memory, and has ended.
-    pub holder: u32,
     /// The agent's directory.
     pub runtime: Vec<u8>,
 }
@@ -52,8 +47,6 @@ pub fn follow(words: &[OsString]) -> Result<Infallible, String> {
         .wait_frame(channel.as_fd())
         .map_err(|error| error.to_string())?;
     let order: Order = wire::decode(&frame.payload).map_err(|error| error.to_string())?;
-    process::reap(order.holder);
-    rights::set_capabilities(order.capabilities).map_err(|errno| format!("capabilities: {errno}"))?;
     let standing = Standing {
         channel,
         incoming,

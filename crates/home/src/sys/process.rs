@@ -448,9 +448,9 @@ pub fn read_limit(pid: u32, resource: u32) -> Result<(u64, u64), i32> {
     }
 }
 
-/// Sets a soft limit, at most to the hard one.
-pub fn set_soft_limit(resource: u32, soft: u64) {
-    let (_, hard) = limit(resource);
+/// Sets a limit, at most to the current hard one.
+pub fn lower_limit(resource: u32, (soft, hard): (u64, u64)) {
+    let hard = hard.min(limit(resource).1);
     let limit = libc::rlimit {
         rlim_cur: soft.min(hard),
         rlim_max: hard,

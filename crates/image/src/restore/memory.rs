@@ -1,7 +1,9 @@
 //! Mappings and what is said of them.
 
+use afield_abi::state::memory as rows;
+
 use crate::arch::Call;
-use crate::error::{Error, Step};
+use crate::error::{Error, Refusal, Step};
 use crate::image::Image;
 use crate::injector::succeeded;
 use crate::maps::{Content, Mapping, flags};
@@ -135,25 +137,35 @@ impl Restore {
         Ok(())
     }
 
-    /// Says what the program has said of its mappings.
-    pub(super) fn advise(&mut self) -> Result<(), Error> {
-        let mut advice = Vec::new();
-        let mut guards = Vec::new();
-        for mapping in &self.image.mappings {
-            if mapping.is_kernel() {
-                continue;
-            }
-            let (start, length) = (mapping.span.start, mapping.span.length());
-            let given = ADVICE.iter().filter(|(flag, _)| mapping.flags & flag != 0);
-            advice.extend(
-                given.map(|&(_, advice)| Call::new(libc::SYS_madvise, [start, length, advice as u64])),
-            );
-            let install =
-                |guard: &Span| Call::new(libc::SYS_madvise, [guard.start, guard.length(), GUARD_INSTALL]);
-            guards.extend(mapping.guards.iter().map(install));
+    /// Makes `call(start, length, argument)` for each mapping whose flags within `mask` are `value`. Returns whether all succeeded.
+    fn call_where(&mut self, (mask, value): (u32, u32), call: i64, argument: u64) -> Result<bool, Error> {
+        let mappings = self.image.mappings.iter();
+        let calls: Vec<Call> = mappings
+            .filter(|mapping| mapping.flags & mask == value && !mapping.is_kernel())
+            .map(|Mapping { span, .. }| Call::new(call, [span.start, span.length(), argument]))
+            .collect();
+        Ok(self
+            .injector
+            .run(&self.caller, &calls)?
+            .iter()
+            .all(|&result| result == 0))
+    }
+
+    /// Restores the advice within `mask`. A kernel may be built without some of it.
+    fn give_advice(&mut self, mask: u32) -> Result<(), Error> {
+        for &(flag, advice) in ADVICE.iter().filter(|(flag, _)| flag & mask != 0) {
+            self.call_where((flag, flag), libc::SYS_madvise, advice as u64)?;
         }
-        // Advice is that: a kernel may be built without some of it.
-        self.injector.run(&self.caller, &advice)?;
+        Ok(())
+    }
+
+    /// Restores what has to precede the pages. The program may still revoke its other advice during pre-copy.
+    pub(super) fn advise(&mut self) -> Result<(), Error> {
+        self.give_advice(flags::HUGE_PAGES | flags::NO_HUGE_PAGES)?;
+        let guards = self.image.mappings.iter().flat_map(|mapping| &mapping.guards);
+        let guards: Vec<Call> = guards
+            .map(|guard| Call::new(libc::SYS_madvise, [guard.start, guard.length(), GUARD_INSTALL]))
+            .collect();
         let results = self.injector.run(&self.caller, &guards)?;
         // An older kernel has no guards: memory without access does the same, and costs a mapping.
         let failed = guards.iter().zip(results).filter(|(_, result)| *result < 0);
@@ -192,11 +204,16 @@ impl Restore {
         self.injector.run(&self.caller, &calls).map(drop)
     }
 
-    /// Allocates protection keys up to the highest that is in use; which of the others the program had, nobody tells.
+    /// Allocates the protection keys and assigns them. A CPU without keys will do if no mapping uses one.
     fn protect_by_keys(&mut self) -> Result<(), Error> {
-        let keyed = self.image.mappings.iter().filter(|mapping| mapping.key != 0);
+        // The key of execute-only memory is the kernel's own, and is not among these.
+        let keys = self.image.keys | 1;
+        let keyed = self
+            .image
+            .mappings
+            .iter()
+            .filter(|mapping| mapping.key != 0 && keys >> mapping.key & 1 != 0);
         let calls: Vec<Call> = keyed
-            .clone()
             .map(|mapping| {
                 let (span, protection) = (mapping.span, mapping.protection.into());
                 Call::new(
@@ -205,19 +222,26 @@ impl Restore {
                 )
             })
             .collect();
-        let highest = keyed.map(|mapping| mapping.key).max().unwrap_or_default();
-        let allocate = vec![Call::new(libc::SYS_pkey_alloc, [0, 0]); highest.into()];
-        for result in self.injector.run(&self.caller, &allocate)? {
-            succeeded(result).step("protection keys")?;
+        let highest = keys.ilog2();
+        // The kernel allocates the lowest free key.
+        let mut allocate = vec![Call::new(libc::SYS_pkey_alloc, [0, 0]); highest as usize];
+        let unused = (1..highest).filter(|key| keys >> key & 1 == 0);
+        allocate.extend(unused.map(|key| Call::new(libc::SYS_pkey_free, [key.into()])));
+        self.injector.run(&self.caller, &allocate)?;
+        match self
+            .injector
+            .run(&self.caller, &calls)?
+            .iter()
+            .all(|&result| result == 0)
+        {
+            true => Ok(()),
+            false => Err(Refusal::state(rows::PROTECTION_KEYS, "")),
         }
-        for result in self.injector.run(&self.caller, &calls)? {
-            succeeded(result).step("protection keys")?;
-        }
-        Ok(())
     }
 
     /// What can only be done when pages are there.
     pub(super) fn settle_mappings(&mut self) -> Result<(), Error> {
+        self.back_copies()?;
         let protect: Vec<Call> = self
             .image
             .mappings
@@ -232,18 +256,26 @@ impl Restore {
             succeeded(result).step("protecting memory")?;
         }
         self.protect_by_keys()?;
-        let locked = self
-            .image
-            .mappings
-            .iter()
-            .filter(|mapping| mapping.flags & flags::LOCKED != 0);
-        let lock: Vec<Call> = locked
-            .map(|mapping| {
-                let span = mapping.span;
-                Call::new(libc::SYS_mlock2, [span.start, span.length(), LOCK_ON_FAULT])
-            })
-            .collect();
-        // The target may lend less locked memory; the program does the same without.
-        self.injector.run(&self.caller, &lock).map(drop)
+        self.give_advice(u32::MAX)
+    }
+
+    /// Locks and seals mappings. Nothing is mapped or changed after this.
+    pub(super) fn lock_mappings(&mut self) -> Result<(), Error> {
+        let future = Call::new(libc::SYS_mlockall, [self.image.future_locks.into()]);
+        if !self.call_where((flags::LOCKED, flags::LOCKED), libc::SYS_mlock2, LOCK_ON_FAULT)?
+            || self.image.future_locks != 0 && self.injector.call(&self.caller, future)? != 0
+        {
+            return Err(Refusal::state(rows::LOCKS_BEYOND_LIMIT, ""));
+        }
+        // This fails for inaccessible pages, but sets their flags nonetheless.
+        self.call_where(
+            (flags::LOCKED | flags::LOCKED_ON_FAULT, flags::LOCKED),
+            libc::SYS_mlock2,
+            0,
+        )?;
+        match self.call_where((flags::SEALED, flags::SEALED), libc::SYS_mseal, 0)? {
+            true => Ok(()),
+            false => Err(Refusal::state(rows::SEALS, "")),
+        }
     }
 }

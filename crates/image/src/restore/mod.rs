@@ -5,6 +5,7 @@
 //! ([`Filler::fill`], from any thread), and last all that belongs to the process and its threads ([`Restore::finish`]).
 
 mod bindings;
+mod copies;
 mod files;
 mod memory;
 mod process;
@@ -98,6 +99,11 @@ impl Restore {
     /// Address of [`SCRATCH_BYTES`] in the skeleton that the caller may write and name in arguments.
     pub fn scratch(&self) -> u64 {
         self.layout.data()
+    }
+
+    /// The image, of which [`Restore::finish`] restores everything but the mappings.
+    pub fn image_mut(&mut self) -> &mut Image {
+        &mut self.image
     }
 
     /// What writes pages into the process.

@@ -104,6 +104,12 @@ impl Restore {
             ));
             actions.push([action.handler, action.flags, action.restorer, action.mask]);
         }
+        let ignores_traps = |action: &Disposition| {
+            i32::from(action.signal) == libc::SIGTRAP && action.handler == libc::SIG_IGN as u64
+        };
+        if dispositions.iter().any(ignores_traps) {
+            self.injector.avoid_traps();
+        }
         self.write(place, bytes_of_all(&actions), "signal handlers")?;
         for result in self.injector.run(&self.caller, &calls)? {
             succeeded(result).step("signal handlers")?;
@@ -115,12 +121,6 @@ impl Restore {
         calls.extend(crate::arch::request_components(
             self.image.origin.permitted_components,
         ));
-        if self.image.personality != procfs::personality(self.leader.outer)? {
-            calls.push(Call::new(libc::SYS_personality, [self.image.personality.into()]));
-        }
-        if !self.image.dumpable {
-            calls.push(Call::new(libc::SYS_prctl, [libc::PR_SET_DUMPABLE as u64, 0]));
-        }
         for result in self.injector.run(&self.caller, &calls)? {
             succeeded(result).step("properties of the process")?;
         }

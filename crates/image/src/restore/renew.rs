@@ -209,7 +209,9 @@ fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) 
             let begins = |mapping: &Mapping, offset: u64| mapping.span.start.wrapping_sub(offset);
             let (one, other) = (&former.files[file as usize], &later.files[new_file as usize]);
             shared == new_shared
-                && (one.device, one.inode, &one.path) == (other.device, other.inode, &other.path)
+                && (one.device, one.inode) == (other.device, other.inode)
+                // A mapping that is still tracked has not been replaced, even if its file was renamed.
+                && (one.path == other.path || new.flags & crate::flags::TRACKED != 0)
                 && begins(old, offset) == begins(new, new_offset)
         }
         _ => false,

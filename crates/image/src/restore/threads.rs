@@ -6,10 +6,10 @@ use crate::arch::{Call, Registers};
 use crate::error::{Error, Refusal, Step};
 use crate::image::{Signal, Thread, ThreadId};
 use crate::injector::{Caller, succeeded};
-use crate::procfs;
 use crate::restore::Restore;
 use crate::sys::{memory, ptrace};
 use crate::waits::{self, CONTINUED};
+use crate::{procfs, settings};
 
 /// `struct clone_args` of clone3(2), version 1 (80 bytes).
 #[derive(Clone, Copy, Default)]
@@ -64,6 +64,8 @@ impl Restore {
         for (thread, caller) in threads.iter().zip(&callers) {
             self.equip(thread, caller)?;
         }
+        self.lock_mappings()?;
+        self.set_settings_and_credentials(&threads, &callers)?;
         self.set_timers()?;
         for (index, thread) in threads.iter().enumerate() {
             self.queue(thread, &callers[index], index == 0)?;
@@ -155,11 +157,27 @@ impl Restore {
         self.write(clear_tid, &inner.to_ne_bytes(), "correcting a thread's id")?;
         self.image.threads[index].id = inner;
         for timer in &mut self.image.timers {
-            if timer.thread == id as i32 {
-                timer.thread = inner as i32;
-            }
+            timer.rename_thread(id as i32, inner as i32);
         }
         Caller::prepare(child)
+    }
+
+    /// Comes after every step that may need a privilege which the process has dropped.
+    fn set_settings_and_credentials(&mut self, threads: &[Thread], callers: &[Caller]) -> Result<(), Error> {
+        let (injector, place) = (&mut self.injector, self.layout.data());
+        for (index, (thread, caller)) in threads.iter().zip(callers).enumerate() {
+            settings::restore(injector, caller, index == 0, &thread.settings, place)?;
+            match &mut self.image.credentials {
+                Some(credentials) => {
+                    credentials.restore(injector, caller, place)?;
+                    credentials.death_signal = 0;
+                }
+                None => self.image.ids.restore(injector, caller, place)?,
+            }
+        }
+        // A change of credentials resets this.
+        let dumpable = settings::prctl(libc::PR_SET_DUMPABLE, self.image.dumpable.into(), 0);
+        injector.must(&self.caller, "PR_SET_DUMPABLE", dumpable).map(drop)
     }
 
     /// Gives a thread what it has told its kernel.
@@ -211,6 +229,7 @@ impl Restore {
         };
         let place = self.layout.data();
         for (signal, own) in own.chain(shared.iter().map(|signal| (signal, false))) {
+            self.injector.avoid_traps();
             self.write(place, &signal.as_sent().0, "a pending signal")?;
             let number = signal.number() as u64;
             let call = match own {

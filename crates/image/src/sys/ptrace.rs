@@ -19,6 +19,7 @@ const XSTATE_BYTES_MAX: usize = 32 << 10;
 const GET_SIGNAL_MASK: libc::c_uint = 0x420a;
 const SET_SIGNAL_MASK: libc::c_uint = 0x420b;
 const GET_RSEQ_CONFIGURATION: libc::c_uint = 0x420f;
+const GET_USER_DISPATCH_CONFIGURATION: libc::c_uint = 0x4211;
 const PEEK_SHARED: u32 = 1;
 const NT_X86_XSTATE: usize = 0x202;
 
@@ -207,6 +208,14 @@ pub fn sequence_area(tid: i32) -> io::Result<Option<SequenceArea>> {
         Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Whether a thread has enabled syscall user dispatch. Always false before Linux 6.4.
+pub fn has_user_dispatch(tid: i32) -> bool {
+    // `struct ptrace_sud_config`, which starts with the mode.
+    let mut configuration = [0u64; 4];
+    let (size, place) = (size_of_val(&configuration), configuration.as_mut_ptr() as usize);
+    request(GET_USER_DISPATCH_CONFIGURATION, tid, size, place).is_ok() && configuration[0] != 0
 }
 
 /// Head and length of a thread's list of robust futexes.

@@ -254,10 +254,10 @@ impl Running {
         };
         // What fails changes nothing.
         assert!(replace(&held.threads, &image, &[], &nowhere).is_err());
-        let holder = replace(&held.threads, &image, &[], &program).unwrap();
-        ptrace::detach(self.pid, 0).unwrap();
         let (moved, skeleton) = Self::enter_world(directory, &image, self.output.clone());
-        skeleton.fill(image, holder.pid, held.threads.len());
+        skeleton.fill(image.clone(), self.pid, held.threads.len());
+        replace(&held.threads, &image, &[], &program).unwrap();
+        ptrace::detach(self.pid, 0).unwrap();
         moved
     }
 

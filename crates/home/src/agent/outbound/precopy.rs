@@ -4,13 +4,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_image::{Pages, Tracking, capture};
+use afield_image::{Pages, Tracking};
 use afield_link::moving::{MovedGuest, PIECE_BYTES_MAX};
 use afield_link::wire::{Descriptor, Inherited};
 use tracing::debug;
 
 use super::super::memory::Places;
 use super::super::moving::{Progress, Watcher, told};
+use super::super::removed::Aliases;
 use super::super::session::Session;
 use super::{Open, Process, describe};
 use crate::run::descriptors::Inventory;
@@ -64,7 +65,8 @@ fn try_to_send(
     watcher(Progress::Precopy(0))?;
     let process = Process::stop(pid)?;
     let begun = Instant::now();
-    let looked = process.look_precopy();
+    let aliases = Aliases::new(target);
+    let looked = process.look_precopy(&aliases);
     drop(process);
     let still = begun.elapsed();
     let (guest, mut tracking) = match looked {
@@ -92,9 +94,9 @@ fn try_to_send(
 
 impl Process {
     /// What the node has to know now, and what notes from now on which pages the process writes.
-    fn look_precopy(&self) -> Result<(MovedGuest, Tracking), String> {
-        let mut image =
-            capture(&self.held.threads, &self.held.sleepers).map_err(|refusal| refusal.to_string())?;
+    fn look_precopy(&self, aliases: &Aliases) -> Result<(MovedGuest, Tracking), String> {
+        let mut image = self.held.image().map_err(|refusal| refusal.to_string())?;
+        aliases.carry_removed_code(self.pid, &mut image)?;
         let open = Open::of(self.pid, &[], &mut image)?;
         let inventory = Inventory::of_copies(&open.copies);
         let inventory = inventory.map_err(|error| format!("its descriptors: {error}"))?;

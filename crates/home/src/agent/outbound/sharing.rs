@@ -90,7 +90,7 @@ pub(super) struct SharedObjects {
     order: Vec<u32>,
     /// Where the target finds each file. `None`: only the group's mappings reach it, so it moves as memory.
     paths: HashMap<ObjectId, Option<Vec<u8>>>,
-    _aliases: Aliases,
+    pub(super) aliases: Aliases,
 }
 
 impl SharedObjects {
@@ -131,7 +131,7 @@ impl SharedObjects {
             survey,
             order,
             paths,
-            _aliases: aliases,
+            aliases,
         })
     }
 

@@ -58,6 +58,7 @@ fn it_stops_and_goes_on() {
     for signal in [libc::SIGTSTP, libc::SIGSTOP, libc::SIGTTIN, libc::SIGTTOU] {
         deputy.tell(
             &ToDeputy::Stop {
+                agent: std::process::id(),
                 signal: signal as u32,
             },
             None,
@@ -87,6 +88,7 @@ fn it_stops_and_goes_on() {
     assert!(orphan.simple(nr::SETSID, [0; 6]) > 0);
     orphan.tell(
         &ToDeputy::Stop {
+            agent: std::process::id(),
             signal: libc::SIGTSTP as u32,
         },
         None,

@@ -1,10 +1,12 @@
 //! x86-64.
 
+mod checks;
 mod cpu;
 mod signal_frame;
 mod state;
 mod stub;
 
+pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
 pub use signal_frame::signal_state_bytes;
 pub use state::{ExtendedState, query_permitted_components, request_components};

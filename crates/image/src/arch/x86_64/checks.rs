@@ -1,0 +1,30 @@
+//! Detects x86 state that no move carries.
+
+use afield_abi::state::process as rows;
+
+use super::Call;
+use crate::error::{Error, Refusal, Step};
+use crate::injector::{Caller, Injector};
+use crate::sys::memory;
+
+const ARCH_GET_CPUID: u64 = 0x1011;
+
+/// Refuses a stopped thread that has such state, using 16 bytes at `scratch`.
+pub(crate) fn check_thread(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
+    let calls = [
+        Call::new(libc::SYS_modify_ldt, [0, scratch + 8, 8]),
+        Call::new(libc::SYS_arch_prctl, [ARCH_GET_CPUID]),
+        Call::new(libc::SYS_prctl, [libc::PR_GET_TSC as u64, scratch]),
+    ];
+    let results = injector.run(caller, &calls)?;
+    let mut mode = [0; 4];
+    memory::read(caller.tid, scratch, &mut mode).step("reading the TSC mode")?;
+    match results[..] {
+        [8, ..] => Err(Refusal::state(rows::LDT, "")),
+        [_, 0, _] => Err(Refusal::state(rows::INSTRUCTION_TRAPS, "CPUID")),
+        [_, _, 0] if i32::from_ne_bytes(mode) == libc::PR_TSC_SIGSEGV => {
+            Err(Refusal::state(rows::INSTRUCTION_TRAPS, "RDTSC"))
+        }
+        _ => Ok(()),
+    }
+}

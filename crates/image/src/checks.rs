@@ -1,0 +1,45 @@
+//! Detects process and thread state that no move carries.
+
+use afield_abi::state::process as rows;
+
+use crate::arch::{self, Call};
+use crate::credentials::Privileges;
+use crate::error::{Error, Refusal};
+use crate::image::ThreadId;
+use crate::injector::{Caller, Injector};
+use crate::procfs;
+use crate::sys::{process, ptrace};
+
+/// Checks what is visible from outside. This comes first: an injected call could kill the process.
+pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
+    let ids = Privileges::of(leader)?.ids();
+    for &ThreadId { outer, inner } in threads {
+        let refuse = |row| Err(Refusal::state(row, format!("thread {inner}")));
+        if ptrace::has_user_dispatch(outer) {
+            return refuse(rows::USER_DISPATCH);
+        }
+        if Privileges::of(outer)?.ids() != ids {
+            return refuse(rows::THREAD_CREDENTIALS);
+        }
+        if process::shares_directories(leader, outer) == Some(false) {
+            return refuse(rows::THREAD_DIRECTORY);
+        }
+    }
+    let shares = |&other: &i32| other != leader && process::shares_directories(leader, other) == Some(true);
+    match procfs::processes().find(shares) {
+        Some(other) => {
+            let other = procfs::status(other)?.inner_id;
+            Err(Refusal::state(rows::SHARED_DIRECTORY, format!("process {other}")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks what only the thread itself can query.
+pub(crate) fn by_injection(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
+    let policy = injector.call(caller, Call::new(libc::SYS_sched_getscheduler, [0]))? as i32;
+    if [libc::SCHED_FIFO, libc::SCHED_RR, libc::SCHED_DEADLINE].contains(&(policy & !libc::SCHED_RESET_ON_FORK)) {
+        return Err(Refusal::state(rows::REAL_TIME, ""));
+    }
+    arch::check_thread(injector, caller, scratch)
+}

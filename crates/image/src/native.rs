@@ -1,0 +1,142 @@
+//! Detects state that keeps a native process at home: confinement that a node would not enforce, and what the process
+//! would lose by executing its deputy.
+
+use std::fs;
+
+use afield_abi::state::{memory as memory_rows, process as rows};
+use rustix::thread::CapabilitySet;
+
+use crate::arch::Call;
+use crate::capture::capture;
+use crate::credentials::{Credentials, Privileges};
+use crate::error::{Error, Refusal, Step};
+use crate::hold::Held;
+use crate::image::{Image, PAGE_BYTES, ThreadId};
+use crate::injector::{Caller, Injector};
+use crate::procfs;
+use crate::settings::prctl;
+use crate::sys::memory;
+use crate::sys::ptrace::{self, Resume};
+
+/// Namespaces that must be the caller's. The deputy keeps the others in force.
+const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", "net"];
+
+/// The maximum number of stacked Landlock rulesets.
+const LANDLOCK_LAYERS_MAX: usize = 16;
+
+/// Checks that a thread is confined no more than the caller, apart from `filters` seccomp filters.
+///
+/// # Errors
+/// A refusal that names the confinement.
+pub fn check_confinement(tid: i32, filters: u32) -> Result<(), Error> {
+    let status = procfs::status(tid)?;
+    let differs = |name: &str| {
+        fs::read_link(format!("/proc/{tid}/{name}")).ok() != fs::read_link(format!("/proc/self/{name}")).ok()
+    };
+    if let Some(name) = NAMESPACES.iter().find(|name| differs(&format!("ns/{name}"))) {
+        return Err(Refusal::state(rows::NAMESPACE, name));
+    }
+    if differs("root") {
+        return Err(Refusal::state(rows::ROOT_DIRECTORY, ""));
+    }
+    if status.is_strict || status.filters > filters {
+        return Err(Refusal::state(rows::SECCOMP, ""));
+    }
+    let label =
+        |process: &str| fs::read_to_string(format!("/proc/{process}/attr/current")).unwrap_or_default();
+    let its = label(&tid.to_string());
+    if its.contains("(enforce)") && its != label("self") {
+        return Err(Refusal::state(rows::ACCESS_RULES, its.trim()));
+    }
+    Ok(())
+}
+
+impl Held {
+    /// Captures a native process that is to become a guest. Its main thread has passed [`check_confinement`].
+    ///
+    /// # Errors
+    /// [`Error::Refused`] says why it has to stay at home.
+    pub fn image(&self) -> Result<Image, Error> {
+        let leader = self.threads.first().ok_or(Error::Malformed("no thread"))?.outer;
+        let (status, privileges) = (procfs::status(leader)?, Privileges::of(leader)?);
+        for &ThreadId { outer, inner } in &self.threads {
+            check_confinement(outer, status.filters)?;
+            let is_same = Privileges::of(outer)? == privileges
+                && procfs::status(outer)?.no_new_privileges <= status.no_new_privileges;
+            if !is_same {
+                return Err(Refusal::state(
+                    rows::THREAD_CREDENTIALS,
+                    format!("thread {inner}"),
+                ));
+            }
+        }
+        let image = capture(&self.threads, &self.sleepers)?;
+        // The capability does not count in a node's sandbox, so later allocations would fail there.
+        if image.future_locks != 0 && privileges.has(CapabilitySet::IPC_LOCK) {
+            return Err(Refusal::state(memory_rows::LOCKS_BEYOND_LIMIT, "`MCL_FUTURE`"));
+        }
+        let checked = self.check_by_injection(leader);
+        for (id, thread) in self.threads.iter().zip(&image.threads) {
+            ptrace::set_registers(id.outer, &thread.registers).step("registers")?;
+            ptrace::set_blocked(id.outer, thread.blocked).step("blocked signals")?;
+        }
+        checked?;
+        Ok(image)
+    }
+
+    fn check_by_injection(&self, leader: i32) -> Result<(), Error> {
+        let mut injector = Injector::new(leader)?;
+        let leader = Caller::prepare(leader)?;
+        let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+        let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
+        let map = Call::new(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
+        let scratch = injector.must(&leader, "memory for calls", map)?;
+        let checked = Credentials::read(&mut injector, &leader, scratch).and_then(|credentials| {
+            credentials.check()?;
+            let check =
+                |thread: &ThreadId| check_thread(&mut injector, &Caller::prepare(thread.outer)?, scratch);
+            self.threads.iter().try_for_each(check)
+        });
+        injector.call(&leader, Call::new(libc::SYS_munmap, [scratch, PAGE_BYTES]))?;
+        checked
+    }
+}
+
+fn check_thread(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
+    for keyring in [libc::KEY_SPEC_THREAD_KEYRING, libc::KEY_SPEC_PROCESS_KEYRING] {
+        let find = Call::new(
+            libc::SYS_keyctl,
+            [libc::KEYCTL_GET_KEYRING_ID.into(), keyring as u64],
+        );
+        if injector.call(caller, find)? > 0 {
+            return Err(Refusal::state(rows::KEYRING, ""));
+        }
+    }
+    // No interface shows a Landlock domain, but it denies ptrace access to every process that is less restricted.
+    let inspect = Call::new(
+        libc::SYS_get_robust_list,
+        [std::process::id().into(), scratch, scratch],
+    );
+    match injector.call(caller, inspect)? < 0 && has_landlock_layer(injector, caller, scratch)? {
+        true => Err(Refusal::state(rows::ACCESS_RULES, "Landlock")),
+        false => Ok(()),
+    }
+}
+
+/// Whether a temporary clone of the thread can add fewer than the maximum number of Landlock layers.
+fn has_landlock_layer(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<bool, Error> {
+    const STEP: &str = "checking for Landlock rules";
+    const ACCESS_FS_EXECUTE: u64 = 1;
+    memory::write(caller.tid, scratch, &ACCESS_FS_EXECUTE.to_ne_bytes()).step(STEP)?;
+    // Without `CLONE_FILES`, so that the ruleset is closed when the thread exits.
+    let flags = libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD;
+    let tid = injector.clone(caller, STEP, Call::new(libc::SYS_clone, [flags as u64]))?;
+    let probe = Caller::prepare(tid)?;
+    injector.call(&probe, prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0))?;
+    let ruleset = injector.call(&probe, Call::new(libc::SYS_landlock_create_ruleset, [scratch, 8]))?;
+    let restrict = Call::new(libc::SYS_landlock_restrict_self, [ruleset as u64]);
+    let results = injector.run(&probe, &[restrict; LANDLOCK_LAYERS_MAX])?;
+    injector.begin(&probe, Call::new(libc::SYS_exit, [0]))?;
+    while ptrace::resume(tid, Resume::Run, 0).is_ok() && injector.wait(tid).is_ok() {}
+    Ok(results.contains(&-i64::from(libc::E2BIG)))
+}

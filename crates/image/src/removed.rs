@@ -1,0 +1,168 @@
+//! Libraries and other mapped files that were removed or replaced while a process ran at home.
+//!
+//! Without privilege nobody can open such a file. So each mapping of it travels as anonymous memory with
+//! [`flags::COPIED`], and the target backs it with a memory file. The executable needs no copy: `/proc/PID/exe` opens it.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use afield_abi::state::memory as rows;
+
+use crate::error::{Error, Refusal, Step};
+use crate::image::{Image, PAGE_BYTES};
+use crate::maps::{Content, DELETED, MappedFile, Mapping, flags};
+use crate::procfs;
+use crate::sys::memory::Span;
+
+/// The start of the name of a memory file that replaces a removed file. The original path follows.
+const COPY_PREFIX: &str = "afield-copy:";
+/// The maximum length of a memory file's name.
+const NAME_BYTES_MAX: usize = 249;
+const STEP: &str = "copying a removed file";
+
+/// The name of the memory file that replaces a file.
+pub(crate) fn copy_name(path: &str) -> Vec<u8> {
+    COPY_PREFIX
+        .bytes()
+        .chain(path.bytes())
+        .take(NAME_BYTES_MAX)
+        .collect()
+}
+
+/// The original path, if an earlier move has created this file.
+fn copied_from(file: &MappedFile) -> Option<&[u8]> {
+    file.path
+        .strip_prefix(b"/memfd:")?
+        .strip_prefix(COPY_PREFIX.as_bytes())
+}
+
+fn is_removed(file: &MappedFile) -> bool {
+    match fs::symlink_metadata(OsStr::from_bytes(&file.path)) {
+        Ok(found) => found.ino() != file.inode,
+        Err(error) => matches!(
+            error.raw_os_error(),
+            Some(libc::ENOENT | libc::ENOTDIR | libc::ESTALE)
+        ),
+    }
+}
+
+/// Whether a process on this machine has a removed file open or mapped for writing.
+fn has_writer(file: &MappedFile) -> bool {
+    let shown = [&file.path, DELETED].concat();
+    procfs::processes().any(|pid| {
+        let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+        let stores = |line: &[u8]| {
+            line.ends_with(&shown)
+                && matches!(line.split(|&byte| byte == b' ').nth(1), Some([_, b'w', _, b's']))
+        };
+        let writes = |entry: fs::DirEntry| {
+            fs::read_link(entry.path()).is_ok_and(|link| link.as_os_str().as_bytes() == shown)
+                && entry
+                    .metadata()
+                    .is_ok_and(|link| link.mode() & libc::S_IWUSR != 0)
+        };
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd"));
+        maps.split(|&byte| byte == b'\n').any(stores)
+            || descriptors.into_iter().flatten().flatten().any(writes)
+    })
+}
+
+/// The address at which a mapping passes the end of its file.
+fn end_of_file(memory: &File, span: Span) -> u64 {
+    let (mut low, mut high) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
+    while low < high {
+        let middle = low.midpoint(high);
+        match memory.read_exact_at(&mut [0], middle * PAGE_BYTES) {
+            Ok(()) => low = middle + 1,
+            Err(_) => high = middle,
+        }
+    }
+    low * PAGE_BYTES
+}
+
+impl Image {
+    /// Replaces the removed files of a stopped process at home with copies, unless they serve as shared memory.
+    ///
+    /// # Errors
+    /// If such a file cannot be read.
+    pub fn copy_removed_files(&mut self, tid: i32) -> Result<(), Error> {
+        let mut is_shared = vec![false; self.files.len()];
+        for mapping in &self.mappings {
+            if let Content::File { file, shared, .. } = mapping.content {
+                is_shared[file as usize] |= shared;
+            }
+        }
+        self.copy_files(tid, |index, file| {
+            !file.memory
+                && file.deleted
+                && is_removed(file)
+                && !(is_shared[index] && (file.writable || has_writer(file)))
+        })
+    }
+
+    /// Recognizes the copies that earlier moves have made.
+    pub(crate) fn keep_copies(&mut self, tid: i32) -> Result<(), Error> {
+        self.copy_files(tid, |_, file| copied_from(file).is_some())
+    }
+
+    fn copy_files(&mut self, tid: i32, select: impl Fn(usize, &MappedFile) -> bool) -> Result<(), Error> {
+        // For each file, its new index or the path of its copy.
+        let mut fates: Vec<Result<u32, String>> = Vec::with_capacity(self.files.len());
+        for (index, file) in std::mem::take(&mut self.files).into_iter().enumerate() {
+            if index != self.executable as usize && select(index, &file) {
+                let path = copied_from(&file).unwrap_or(&file.path);
+                fates.push(Err(String::from_utf8_lossy(path).into_owned()));
+            } else {
+                fates.push(Ok(self.files.len() as u32));
+                self.files.push(file);
+            }
+        }
+        for mut mapping in std::mem::take(&mut self.mappings) {
+            if let Content::File { file, .. } = &mut mapping.content {
+                match &fates[*file as usize] {
+                    Ok(index) => *file = *index,
+                    Err(path) => {
+                        self.push_copy(tid, mapping, path)?;
+                        continue;
+                    }
+                }
+            }
+            self.mappings.push(mapping);
+        }
+        if let Ok(index) = fates[self.executable as usize] {
+            self.executable = index;
+        }
+        Ok(())
+    }
+
+    fn push_copy(&mut self, tid: i32, mapping: Mapping, path: &str) -> Result<(), Error> {
+        let memory = File::open(format!("/proc/{tid}/mem")).step(STEP)?;
+        let end = end_of_file(&memory, mapping.span);
+        // The gaps between a library's segments may lie beyond its end. Elsewhere this could also be an I/O error.
+        if end < mapping.span.end && mapping.protection != 0 || !mapping.guards.is_empty() {
+            return Err(Refusal::state(rows::REMOVED_FILE_UNREADABLE, path));
+        }
+        let contents = Mapping {
+            span: Span { end, ..mapping.span },
+            flags: mapping.flags | flags::COPIED,
+            written: true,
+            content: Content::Anonymous {
+                name: Some(path.to_owned()),
+            },
+            ..mapping.clone()
+        };
+        let gap = Mapping {
+            span: Span {
+                start: end,
+                ..mapping.span
+            },
+            content: Content::Anonymous { name: None },
+            ..mapping
+        };
+        self.mappings
+            .extend([contents, gap].into_iter().filter(|part| part.span.length() != 0));
+        Ok(())
+    }
+}

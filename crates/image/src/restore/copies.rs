@@ -1,0 +1,44 @@
+//! Backs the copies of [removed files](crate::removed) with memory files.
+//!
+//! Anonymous memory would not do: after `MADV_DONTNEED` a program expects the file's contents, not zeros.
+
+use crate::arch::Call;
+use crate::error::Error;
+use crate::maps::{Content, Mapping, flags};
+use crate::removed::copy_name;
+use crate::restore::Restore;
+use crate::sys::memory::Span;
+
+const STEP: &str = "restoring a removed file";
+
+impl Restore {
+    /// Replaces each copied mapping, whose pages have arrived, with a private mapping of a memory file.
+    pub(super) fn back_copies(&mut self) -> Result<(), Error> {
+        let copied = self.image.mappings.iter().filter(|mapping| mapping.flags & flags::COPIED != 0);
+        let copied: Vec<Mapping> = copied.cloned().collect();
+        for Mapping { span, protection, content, .. } in copied {
+            let Content::Anonymous { name: Some(path) } = content else {
+                return Err(Error::Malformed("a copy without a path"));
+            };
+            let file = self.store(&path, span)?;
+            let kind = (libc::MAP_PRIVATE | libc::MAP_FIXED) as u64;
+            let map = Call::new(libc::SYS_mmap, [span.start, span.length(), protection.into(), kind, file, 0]);
+            self.injector.must(&self.caller, STEP, map)?;
+            self.injector.must(&self.caller, STEP, Call::new(libc::SYS_close, [file]))?;
+        }
+        Ok(())
+    }
+
+    /// Writes memory into a new memory file, and returns its descriptor.
+    fn store(&mut self, path: &str, mut span: Span) -> Result<u64, Error> {
+        let place = self.scratch();
+        self.write(place, &[copy_name(path), vec![0]].concat(), STEP)?;
+        let create = Call::new(libc::SYS_memfd_create, [place, libc::MFD_CLOEXEC.into()]);
+        let file = self.injector.must(&self.caller, STEP, create)?;
+        while span.start < span.end {
+            let write = Call::new(libc::SYS_write, [file, span.start, span.length()]);
+            span.start += self.injector.must(&self.caller, STEP, write)?;
+        }
+        Ok(file)
+    }
+}

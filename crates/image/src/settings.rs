@@ -1,0 +1,222 @@
+//! Scalar settings of processes and threads: `prctl` options, scheduling, and files in `/proc/PID`.
+
+use std::collections::{BTreeMap, HashMap};
+use std::{fs, io};
+
+use afield_abi::state::process as rows;
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+use serde::{Deserialize, Serialize};
+
+use crate::arch::Call;
+use crate::error::{Error, Refusal, Step};
+use crate::image::Image;
+use crate::injector::{Caller, Injector};
+use crate::sys::memory;
+
+/// One setting. They are restored in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Setting {
+    OomScoreAdjustment,
+    CoreDumpFilter,
+    HugePagesDisabled,
+    MemoryMerge,
+    DenyWriteExecute,
+    Personality,
+    TimerSlack,
+    MachineCheckKill,
+    StoreBypass,
+    IndirectBranch,
+    IoPriority,
+    Nice,
+    Policy,
+}
+
+/// The settings of a thread; the main thread also has those of the process. A missing one keeps the target's value.
+pub type Settings = BTreeMap<Setting, i64>;
+
+const PR_SET_MDWE: i32 = 65;
+const PR_GET_MDWE: i32 = 66;
+const PR_SET_MEMORY_MERGE: i32 = 67;
+const PR_GET_MEMORY_MERGE: i32 = 68;
+const IOPRIO_WHO_PROCESS: u64 = 1;
+/// The `getpriority` system call returns this minus the nice value.
+const NICE_BIAS: i64 = 20;
+
+pub(crate) fn prctl(option: i32, first: u64, second: u64) -> Call {
+    Call::new(libc::SYS_prctl, [option as u64, first, second])
+}
+
+fn read_file(tid: i32, name: &str, radix: u32) -> Option<i64> {
+    let text = fs::read_to_string(format!("/proc/{tid}/{name}")).ok()?;
+    i64::from_str_radix(text.trim(), radix).ok()
+}
+
+/// Writes without `CAP_SYS_RESOURCE`, with which a new `oom_score_adj` would also become the process's minimum.
+fn write_file(tid: i32, name: &str, value: i64) -> io::Result<()> {
+    let own = capabilities(None)?;
+    let mut reduced = own;
+    reduced.effective.remove(CapabilitySet::SYS_RESOURCE);
+    set_capabilities(None, reduced)?;
+    let written = fs::write(format!("/proc/{tid}/{name}"), value.to_string());
+    set_capabilities(None, own)?;
+    written
+}
+
+/// Reads the settings that this kernel has.
+pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) -> Result<Settings, Error> {
+    let speculation = |which: i32| prctl(libc::PR_GET_SPECULATION_CTRL, which as u64, 0);
+    let mut queries = vec![
+        (Setting::Personality, Call::new(libc::SYS_personality, [u32::MAX.into()])),
+        (Setting::TimerSlack, prctl(libc::PR_GET_TIMERSLACK, 0, 0)),
+        (Setting::MachineCheckKill, prctl(libc::PR_MCE_KILL_GET, 0, 0)),
+        (Setting::StoreBypass, speculation(libc::PR_SPEC_STORE_BYPASS)),
+        (Setting::IndirectBranch, speculation(libc::PR_SPEC_INDIRECT_BRANCH)),
+        (Setting::IoPriority, Call::new(libc::SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0])),
+        (Setting::Nice, Call::new(libc::SYS_getpriority, [0, 0])),
+        (Setting::Policy, Call::new(libc::SYS_sched_getscheduler, [0])),
+    ];
+    let mut settings = Settings::new();
+    if is_leader {
+        queries.extend([
+            (Setting::HugePagesDisabled, prctl(libc::PR_GET_THP_DISABLE, 0, 0)),
+            (Setting::MemoryMerge, prctl(PR_GET_MEMORY_MERGE, 0, 0)),
+            (Setting::DenyWriteExecute, prctl(PR_GET_MDWE, 0, 0)),
+        ]);
+        for (setting, name, radix) in [
+            (Setting::OomScoreAdjustment, "oom_score_adj", 10),
+            (Setting::CoreDumpFilter, "coredump_filter", 16),
+        ] {
+            settings.extend(read_file(caller.tid, name, radix).map(|value| (setting, value)));
+        }
+    }
+    let (names, calls): (Vec<_>, Vec<_>) = queries.into_iter().unzip();
+    for (setting, result) in names.into_iter().zip(injector.run(caller, &calls)?) {
+        let value = match setting {
+            _ if result < 0 => continue,
+            // The machine has chosen the mitigation, not the thread.
+            Setting::StoreBypass | Setting::IndirectBranch if result & i64::from(libc::PR_SPEC_PRCTL) == 0 => continue,
+            Setting::Nice => NICE_BIAS - result,
+            _ => result,
+        };
+        settings.insert(setting, value);
+    }
+    Ok(settings)
+}
+
+/// Gives a thread its settings, using memory at `scratch`. Tuning that the target's kernel lacks or denies is left out.
+pub(crate) fn restore(
+    injector: &mut Injector,
+    caller: &Caller,
+    is_leader: bool,
+    settings: &Settings,
+    scratch: u64,
+) -> Result<(), Error> {
+    let present = read(injector, caller, is_leader)?;
+    for (&setting, &value) in settings {
+        if present.get(&setting).copied().unwrap_or_default() == value {
+            continue;
+        }
+        let bits = value as u64;
+        let speculation = |which: i32| {
+            prctl(libc::PR_SET_SPECULATION_CTRL, which as u64, bits & !u64::from(libc::PR_SPEC_PRCTL))
+        };
+        let call = match setting {
+            Setting::OomScoreAdjustment => {
+                let _ = write_file(caller.tid, "oom_score_adj", value);
+                continue;
+            }
+            Setting::CoreDumpFilter => {
+                let _ = write_file(caller.tid, "coredump_filter", value);
+                continue;
+            }
+            Setting::HugePagesDisabled => prctl(libc::PR_SET_THP_DISABLE, bits & 1, bits & !1),
+            Setting::MemoryMerge => prctl(PR_SET_MEMORY_MERGE, bits, 0),
+            Setting::DenyWriteExecute => prctl(PR_SET_MDWE, bits, 0),
+            Setting::Personality => Call::new(libc::SYS_personality, [bits]),
+            Setting::TimerSlack => prctl(libc::PR_SET_TIMERSLACK, bits, 0),
+            Setting::MachineCheckKill => prctl(libc::PR_MCE_KILL, libc::PR_MCE_KILL_SET as u64, bits),
+            Setting::StoreBypass => speculation(libc::PR_SPEC_STORE_BYPASS),
+            Setting::IndirectBranch => speculation(libc::PR_SPEC_INDIRECT_BRANCH),
+            Setting::IoPriority => Call::new(libc::SYS_ioprio_set, [IOPRIO_WHO_PROCESS, 0, bits]),
+            Setting::Nice => Call::new(libc::SYS_setpriority, [0, 0, bits]),
+            Setting::Policy => {
+                memory::write(caller.tid, scratch, &0i32.to_ne_bytes()).step("scheduling policy")?;
+                Call::new(libc::SYS_sched_setscheduler, [0, bits, scratch])
+            }
+        };
+        if injector.call(caller, call)? < 0 && value != 0 {
+            let row = match setting {
+                Setting::DenyWriteExecute => rows::DENY_WRITE_EXECUTE,
+                Setting::Personality => rows::PERSONALITY,
+                _ => continue,
+            };
+            return Err(Refusal::state(row, "the target's kernel rejects it"));
+        }
+    }
+    Ok(())
+}
+
+/// The priorities that a node imposes on its guests. They apply while a process is there, and do not leave with it.
+#[derive(Debug)]
+pub struct NodePriorities {
+    /// What a new guest inherits.
+    inherited: [(Setting, i64); 3],
+    /// All guests run under `SCHED_IDLE`.
+    is_idle: bool,
+}
+
+/// The priorities with which a guest's threads arrived, by thread id.
+#[derive(Debug, Default)]
+pub struct OwnPriorities(HashMap<(u32, Setting), i64>);
+
+impl NodePriorities {
+    /// Those of the calling process, from which guests descend.
+    pub fn here(is_idle: bool) -> Self {
+        let score = read_file(std::process::id() as i32, "oom_score_adj", 10);
+        let nice = rustix::process::getpriority_process(None);
+        Self {
+            inherited: [
+                (Setting::OomScoreAdjustment, score.unwrap_or_default()),
+                (Setting::Nice, nice.unwrap_or_default().into()),
+                (Setting::Policy, crate::sys::process::own_policy().into()),
+            ],
+            is_idle,
+        }
+    }
+
+    /// Limits an arriving process to the node's priorities. For all three settings a larger value is a lower priority.
+    pub fn impose(&self, image: &mut Image) -> OwnPriorities {
+        let mut own = OwnPriorities::default();
+        for thread in &mut image.threads {
+            for (setting, floor) in self.inherited {
+                if let Some(value) = thread.settings.get_mut(&setting) {
+                    own.0.insert((thread.id, setting), *value);
+                    *value = floor.max(*value);
+                }
+            }
+            if self.is_idle {
+                thread.settings.remove(&Setting::Policy);
+            }
+        }
+        own
+    }
+
+    /// Removes the node's priorities from a departing process, unless the process has changed them itself.
+    pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
+        for thread in &mut image.threads {
+            for (setting, floor) in self.inherited {
+                let arrived = own.0.get(&(thread.id, setting)).copied();
+                let imposed = arrived.map_or(floor, |value| floor.max(value));
+                let is_forced = self.is_idle && setting == Setting::Policy;
+                let current = thread.settings.remove(&setting);
+                let chosen = current.filter(|&value| value != imposed && !is_forced);
+                thread.settings.extend(chosen.or(arrived).map(|value| (setting, value)));
+            }
+        }
+        if let Some(leader) = image.threads.first_mut() {
+            // The deputy has the authoritative values.
+            leader.settings.remove(&Setting::Nice);
+            leader.settings.remove(&Setting::IoPriority);
+        }
+    }
+}
