@@ -22,6 +22,7 @@ mod languages;
 mod link_faults;
 mod moved_groups;
 mod moved_programs;
+mod moved_state;
 mod moving;
 mod moving_faults;
 mod network_faults;

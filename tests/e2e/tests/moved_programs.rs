@@ -488,3 +488,37 @@ fn ffmpeg() {
     let script = "$AF ffmpeg -nostdin -v error -f lavfi -i testsrc2=d=20:s=640x360 -f lavfi -i sine=d=20 -c:v libx264 -threads 4 -c:a aac -fflags +bitexact -flags +bitexact film.mp4 & p=$!; wander; wait $p; echo $?; sha256sum < film.mp4; rm film.mp4";
     moved("ffmpeg", "ffmpeg", script, &[], (10, 100_000));
 }
+
+/// Runs cells that build on each other, start a shell command, and are interrupted, and checks their output.
+const NOTEBOOK: &str = r"
+import signal
+from jupyter_client import BlockingKernelClient
+client = BlockingKernelClient(connection_file='kernel.json'); client.load_connection_file()
+client.start_channels(hb=False); client.wait_for_ready()
+def run(cell):
+    printed = []
+    def collect(message):
+        printed.append(message['content'].get('text', ''))
+        if 'waiting' in printed[-1]: os.kill(int(sys.argv[1]), signal.SIGINT)
+    reply = client.execute_interactive(cell, output_hook=collect, stop_on_error=False)['content']
+    return reply.get('ename', ''.join(printed).strip())
+run('import subprocess, time; squares = []'); open('ready', 'w').close()
+i, wrong = 0, []
+while i < 3 or goes_on():
+    i += 1
+    for cell, expected in [
+        (f'squares.append({i} ** 2); print(sum(squares))', str(i * (i + 1) * (2 * i + 1) // 6)),
+        ('print(subprocess.getoutput(%r))' % f'echo {i} | cat', str(i)),
+        ('print(%r)\nwhile True: time.sleep(0.01)' % 'waiting', 'KeyboardInterrupt'),
+    ]:
+        if (result := run(cell)) != expected: wrong.append((cell, result))
+print('wrong:', wrong)";
+
+#[test]
+#[ignore = "long run"]
+fn jupyter() {
+    let script = "$AF python3 -m ipykernel_launcher -f $PWD/kernel.json > log 2>&1 & p=$!; until [ -s kernel.json ]; do sleep 0.05; done
+        python3 notebook.py $p & c=$!; until [ -e ready ]; do sleep 0.05; done; PAUSE=0.5 wander; wait $c; kill $p; wait $p; echo $?; rm log kernel.json";
+    let kernel = "/usr/lib/python3/dist-packages/ipykernel";
+    moved("jupyter", kernel, script, &[("notebook.py", NOTEBOOK)], (5, 30));
+}

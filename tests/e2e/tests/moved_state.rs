@@ -1,0 +1,91 @@
+//! Process state over several moves in a row, and under conditions that the probes of `state` do not cover.
+
+use afield_e2e::{Arena, Case, Mode, Place, check_with};
+
+/// `go PID PLACE...` moves a process to each place in turn; natively it does nothing. `$far` is the first node.
+const GO: &str = r#"
+far=${AF#*--on }; far=${far%% *}
+go() {
+    local pid=$1 place why; shift
+    [ "$AF" = "$far" ] || for place; do why=$("${AF%% run*}" move $pid $place 2>&1) || echo "$why"; done
+}
+await() { until "$@"; do sleep 0.02; done; }
+"#;
+
+fn script(text: &str) -> Case {
+    Case::home_bash(&format!("{GO}{text}"))
+}
+
+/// Runs a case as an ordinary user, with a first node that has the default `priority=idle`.
+fn check(name: &str, case: &Case) {
+    let mode = Mode::of_case(Place::Tcp, true);
+    let prepare = |arena: &mut Arena| {
+        arena.start_more_nodes(1);
+        arena.admit(&format!("{}\n", arena.fingerprint(arena.afield(&[]))));
+    };
+    if mode.is_wanted(name) {
+        check_with(name, case, mode, prepare, |_| Vec::new());
+    }
+}
+
+#[test]
+fn the_idle_policy_of_a_node_stays_there() {
+    let text = r#"
+        policy() { chrt -p $1 | grep -o 'SCHED_.*'; }
+        chrt --batch 0 sleep 100 & a=$!; $AF sleep 100 & b=$!
+        for p in $a $b; do await grep -q sleep /proc/$p/comm; done
+        go $a $far node2 $far home; go $b node2 home
+        policy $a; policy $b; kill $a $b; wait"#;
+    check("idle_policy", &script(text));
+}
+
+#[test]
+fn removed_files_survive_further_moves() {
+    let text = r#"
+        for probe in data library executable; do
+            rm -f out; $BIN/state_memory REMOVED_FILE__$probe > out & p=$!
+            await test -s out; go $p node2 $far home node2 home
+            kill -PWR $p; wait $p; echo $?; grep -v @ out
+        done
+        rm -r out probe-*"#;
+    check("removed_files", &script(text).with_program("state_memory"));
+}
+
+#[test]
+fn a_stopped_pipeline_moves_piece_by_piece() {
+    let text = r#"
+        mkfifo in; $AF sh -c 'cat in | tr a-z A-Z' & p=$!
+        exec 3> in; await pgrep -P $p -x tr > /dev/null
+        all="$p $(pgrep -P $p -x 'cat|tr')"; kill -STOP $all
+        for each in $all; do await grep -q '^State:.T' /proc/$each/status; done
+        echo text >&3; exec 3>&-
+        for each in $all; do go $each node2 home node2; grep State /proc/$each/status; done
+        kill -CONT $all; wait $p; echo $?; rm in"#;
+    check("stopped_pipeline", &script(text));
+}
+
+/// The process goes home to dump core, with the signal pending.
+#[test]
+fn sigtrap_ends_a_process() {
+    let text =
+        "ulimit -c 8; { $AF sh -c 'kill -TRAP $$; echo survived'; } 2> /dev/null; echo $?; rm -f core*";
+    check("sigtrap", &script(text));
+}
+
+#[test]
+#[ignore = "long run"]
+fn java_with_an_unpacked_library() {
+    let setup = r#"
+        echo 'int Java_Main_next(void) { static int count; return ++count; }' | cc -shared -fPIC -x c -o lib.so -
+        echo 'import java.io.File; public class Main { static native int next();
+            public static void main(String[] a) throws Exception {
+                var library = new File("lib.so"); System.load(library.getAbsolutePath()); next(); library.delete();
+                while (!new File("enough").exists()) Thread.sleep(20);
+                System.out.println(next()); } }' > Main.java; javac Main.java"#;
+    let text =
+        "java Main & p=$!; await test ! -e lib.so; go $p node2 $far home; : > enough; wait $p; echo $?";
+    check(
+        "java_library",
+        &script(text).setup(setup).tools(&["javac"]).seconds(300),
+    );
+}
