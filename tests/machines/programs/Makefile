@@ -1,0 +1,13 @@
+CFLAGS = -O2
+
+server: server.go
+	CGO_ENABLED=0 go build -o $@ $<
+
+c.out:
+	seq 3 | ./digest > $@; test $$? = 7
+
+python.out:
+	seq 3 | /usr/bin/python3 -I threads.py > $@; test $$? = 7
+
+go.out:
+	./server self > $@
