@@ -34,25 +34,7 @@ impl Door {
     ) -> Result<Verdict, i32> {
         let command = arguments[1] & 0xffff_ffff;
         let argument = arguments[2];
-        let unread = self.doors.mount.files.handles.streams.unread(handle);
         let (op, what, answer) = match command {
-            // Home counts what it still has.
-            libc::FIONREAD if unread > 0 => {
-                let go_on = move |doors: &Arc<Doors>, call: Call, mut reply: Reply| {
-                    if let Some(count) = reply.data.first_chunk_mut::<4>() {
-                        let all = i32::from_ne_bytes(*count).saturating_add(unread as i32);
-                        *count = all.to_ne_bytes();
-                    }
-                    let put = memory::write(tid, argument, &reply.data);
-                    let result = put.map_or_else(|error| -i64::from(errno(&error)), |()| reply.result);
-                    calls::settle(doors, call, &Reply { result, ..reply });
-                };
-                (
-                    HandleOp::Ioctl,
-                    (argument as i64, command, 4),
-                    (Then::Continue(Box::new(go_on)), vec![]),
-                )
-            }
             // The file's flags, at home and here.
             libc::FIONBIO | libc::FIOASYNC => {
                 let mut on = [0; 4];

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
 use afield_link::frame::Kind;
-use afield_link::streams::order_of_call;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
 use afield_plain::Plain;
 use tracing::debug;
@@ -258,12 +257,7 @@ impl Door {
             match object {
                 Some(handle) => {
                     let streams = &self.doors.mount.files.handles.streams;
-                    streams.ask(
-                        &self.doors.mount,
-                        handle,
-                        (id, order_of_call(number, &arguments)),
-                        send,
-                    )
+                    streams.ask(&self.doors.mount, handle, id, send)
                 }
                 None => send(),
             }

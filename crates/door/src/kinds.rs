@@ -83,12 +83,6 @@ impl Door {
         }
         // One without offsets is none by now.
         mapped::note(&self.doors.mount, call.pid, self.home_handle(tid, number as u32));
-        // What is stored is written ahead of what a guest tells by way of this session, and not of what it writes to sockets of the node's own.
-        if self.doors.mount.files.mapped.is_active()
-            && let Some(handle) = self.doors.mount.files.handles.relays.bar()
-        {
-            return self.return_connection(call.notification, call.who(), handle);
-        }
         let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
         match self.home_handle(tid, number as u32) {
             Some(handle) if writes => self.map_unless_sealed(call, handle),

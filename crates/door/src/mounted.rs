@@ -7,7 +7,6 @@ use afield_link::wire::HandleHeader;
 use afield_mount::fs::connections::ConnectionSet;
 use afield_mount::session::{MemoryTask, Order as FileOrder, Session};
 
-use crate::sockets::promotion::relaying;
 use crate::{Doors, circuits};
 
 /// A session that ends does nothing more for its file door.
@@ -49,12 +48,6 @@ impl Session for Around {
         doors.installer.write_out(connections)
     }
 
-    fn relay_busy(&self) {
-        if let Some(doors) = self.0.upgrade() {
-            relaying::begin(&doors);
-        }
-    }
-
     fn takes(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool {
         let doors = self.0.upgrade();
         doors.is_some_and(|doors| circuits::take_operation(&doors, header, data, id))
@@ -64,11 +57,5 @@ impl Session for Around {
         self.0
             .upgrade()
             .is_some_and(|doors| circuits::interrupt(&doors, id))
-    }
-
-    fn await_return(&self, handle: u64, pids: Vec<u32>) {
-        if let Some(doors) = self.0.upgrade() {
-            relaying::stop(&doors, handle, pids);
-        }
     }
 }

@@ -8,10 +8,9 @@
 //! them, by the path that the guest gives or that its descriptor has; home's kernel decides whether they are allowed. In a world that does not
 //! map home's root, the node's kernel would not show a file's capabilities, so they are read this way as well.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
 use tracing::{debug, warn};
@@ -32,7 +31,6 @@ pub fn start(doors: &Arc<Doors>, listener: Listener) -> io::Result<()> {
         doors: Arc::clone(doors),
         listener: Arc::new(listener),
         reported: HashSet::new(),
-        led: HashMap::new(),
     };
     start_thread("notify", move || door.serve())
 }
@@ -42,8 +40,6 @@ pub(super) struct Door {
     pub(super) listener: Arc<Listener>,
     /// Calls that the user has been told of.
     reported: HashSet<u32>,
-    /// Processes, and the places of their calls, that were to be led past the door, and when.
-    pub(super) led: HashMap<(u32, u64), Instant>,
 }
 
 /// What to do with a notified call at once.
@@ -111,7 +107,6 @@ impl Door {
                 doors,
                 listener,
                 reported: HashSet::new(),
-                led: HashMap::new(),
             };
             // Only who has been killed waits no longer.
             if door.listener.is_waiting(notification.id) {
@@ -162,9 +157,6 @@ impl Door {
                 false => Err(libc::ENOSYS),
             };
         }
-        if let Some(verdict) = self.on_relayed(notification, (tid, pid))? {
-            return Ok(verdict);
-        }
         self.handle(&mut Notified {
             notification,
             tid,
@@ -187,7 +179,6 @@ impl Door {
     pub(super) fn home_handle(&self, tid: i32, number: u32) -> Option<u64> {
         match shown(tid, number)? {
             Shown::Handle(handle) => Some(handle),
-            Shown::Socket(socket) => self.doors.mount.files.handles.relays.of_socket(socket),
             Shown::Private => None,
             Shown::File => self.home_object(tid, number).map(|(handle, _)| handle),
         }

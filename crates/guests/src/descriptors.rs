@@ -37,9 +37,7 @@ pub enum Shown {
     Handle(u64),
     /// A file by some other name.
     File,
-    /// A socket of the node's own, by its inode.
-    Socket(u64),
-    /// Something else without a place: a pipe.
+    /// An object without a path, such as a pipe or a socket.
     Private,
 }
 
@@ -55,10 +53,7 @@ pub fn shown(tid: i32, number: u32) -> Option<Shown> {
 /// Names that guests can give do not lead into the hidden directory: there everything is the file door's.
 pub fn read_name(name: &[u8]) -> Shown {
     let Some(path) = name.strip_prefix(b"/") else {
-        let socket = name
-            .strip_prefix(b"socket:[")
-            .and_then(|name| str::from_utf8(name.strip_suffix(b"]")?).ok()?.parse().ok());
-        return socket.map_or(Shown::Private, Shown::Socket);
+        return Shown::Private;
     };
     let handle = path
         .strip_prefix(HIDDEN_DIRECTORY.as_bytes())

@@ -12,32 +12,20 @@ pub struct News {
     pub changes: Vec<u8>,
     /// Of a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// The number of that, if it is answered.
-    pub streams_id: u64,
-    /// Further frames of that kind which go before it, with their numbers.
-    pub full_streams: Vec<(u64, Vec<u8>)>,
     /// Of a [`Passed`](Kind::Passed) frame.
     pub passed: Vec<u8>,
-    /// What those know who are asked: the peer has taken all that was written before ([`is_quiet`](crate::stream::Writer::is_quiet)).
-    pub is_quiet: bool,
-    /// And the number of the frame that this goes ahead of; 0 if there is none, or it has none.
-    pub next_id: u64,
 }
 
 impl News {
-    /// The frames, with their numbers.
-    pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, u64, &[u8])> {
-        let full = self.full_streams.iter().map(|(id, payload)| (*id, payload));
-        let streams = full.chain([(self.streams_id, &self.streams)]);
-        let streams = streams.map(|(id, payload)| (Kind::Streams, id, &payload[..]));
-        let first = [
-            (Kind::Passed, 0, &self.passed[..]),
-            (Kind::Invalidate, 0, &self.changes[..]),
-        ];
-        first
-            .into_iter()
-            .chain(streams)
-            .filter(|(.., payload)| !payload.is_empty())
+    /// The frames that are not empty, in sending order.
+    pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, &[u8])> {
+        [
+            (Kind::Passed, &self.passed[..]),
+            (Kind::Invalidate, &self.changes[..]),
+            (Kind::Streams, &self.streams[..]),
+        ]
+        .into_iter()
+        .filter(|(.., payload)| !payload.is_empty())
     }
 }
 
@@ -67,13 +55,9 @@ pub(crate) struct Around<'a> {
 }
 
 impl Around<'_> {
-    /// What goes ahead of the frame with this number.
-    pub fn before(&self, next_id: u64, is_quiet: bool) -> News {
-        let mut news = News {
-            is_quiet,
-            next_id,
-            ..News::default()
-        };
+    /// Collects the frames that precede this one.
+    pub fn before(&self) -> News {
+        let mut news = News::default();
         let about = self.answer.as_ref().and_then(|answer| answer.about);
         if let Some(piggyback) = self.piggyback {
             piggyback.piggyback(about, &mut news);

@@ -417,36 +417,17 @@ impl Writer {
                 };
                 let has_room = has_room(pair);
                 if has_room {
-                    self.write_before(pair, 0, &around)?;
+                    Self::write_before(pair, &around)?;
                 }
                 Ok(has_room)
             }
         }
     }
 
-    /// Has [`Piggyback`] asked now, and writes what it says, although no frame follows; waits as [`write_frame`](Self::write_frame) does. Only
-    /// between processes of one machine.
-    pub fn settle(&self) -> Result<(), LinkError> {
-        let (Some(piggyback), Socket::Unix(pair)) = (self.shared.piggyback.get(), &*self.shared.socket)
-        else {
-            return Ok(());
-        };
-        self.shared.held.release(|frame| self.write_held(&frame));
-        let around = Around {
-            piggyback: Some(&**piggyback),
-            answer: None,
-        };
-        let _turn = self.turn();
-        self.write_before(pair, 0, &around)
-    }
-
-    /// What goes ahead of the frame with this number, in the writer's turn.
-    fn write_before(&self, pair: &UnixStream, next: u64, around: &Around<'_>) -> Result<(), LinkError> {
-        for (kind, id, payload) in around.before(next, self.is_quiet()).frames() {
-            if id != 0 {
-                self.shared.last.store(id, Ordering::SeqCst);
-            }
-            write_pair(pair, kind, id, &[payload])?;
+    /// Writes the piggybacked frames. The caller holds the `turn` lock.
+    fn write_before(pair: &UnixStream, around: &Around<'_>) -> Result<(), LinkError> {
+        for (kind, payload) in around.before().frames() {
+            write_pair(pair, kind, 0, &[payload])?;
         }
         Ok(())
     }
@@ -484,7 +465,7 @@ impl Writer {
             Socket::Unix(pair) => pair,
         };
         let _turn = self.turn();
-        self.write_before(pair, id, &around)?;
+        Self::write_before(pair, &around)?;
         self.shared
             .last
             .store(if id == 0 { NO_ID } else { id }, Ordering::SeqCst);

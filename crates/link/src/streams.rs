@@ -3,9 +3,6 @@
 //!
 //! A payload is any number of records, each a [`Head`] and the bytes that have come. What they say holds until the node asks home for
 //! something about the stream, and until the next record.
-//!
-//! A node on home's machine says by such frames what its guests have written to connections that it relays, where it cannot write that itself. Of each
-//! it is told anew then ([`WHOLE`]), as if it had asked something with the frame's number.
 
 use afield_abi::syscalls::nr;
 use afield_plain::{Plain, U32, U64};
@@ -41,7 +38,7 @@ pub struct Head {
     pub limit: U64,
     /// What it is ready for (`POLL*`).
     pub ready: U32,
-    /// [`WHOLE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`HELD`], [`HERE`], [`ASIDE`], [`GONE`], [`BEHIND`], [`OUTPUT`].
+    /// [`WHOLE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`HELD`], [`HERE`], [`BEHIND`], [`OUTPUT`].
     pub flags: U32,
     /// Bytes that follow: those behind what the node has been told of already.
     pub length: U32,
@@ -57,12 +54,6 @@ pub const HELD: u32 = 16;
 /// Who reads has the connection itself, on this machine. The record's bytes are a number, of those that have come since the last
 /// [`WHOLE`] record (and before it, if they had not been taken by then): he takes them from it, and no more.
 pub const HERE: u32 = 32;
-
-/// Home will not tell of the stream any more as things are with it: only who asks finds out what becomes of it. With [`UNKNOWN`].
-pub const ASIDE: u32 = 64;
-
-/// Of a node: its guests have closed the stream.
-pub const GONE: u32 = 128;
 
 /// What was written before is not all with home's kernel: nothing else may be written to the connection itself.
 pub const BEHIND: u32 = 256;
@@ -157,7 +148,7 @@ pub fn decode(mut payload: &[u8]) -> Result<Vec<News<'_>>, WireError> {
         let (head, rest) = wire::split::<Head>(payload, "news of streams")?;
         let length = head.length.get() as usize;
         let flags = head.flags.get();
-        let known = WHOLE | MORE | UNKNOWN | EVENT | HELD | HERE | ASIDE | GONE | BEHIND | OUTPUT;
+        let known = WHOLE | MORE | UNKNOWN | EVENT | HELD | HERE | BEHIND | OUTPUT;
         let is_here = flags & HERE != 0;
         if length > WINDOW_BYTES || flags & !known != 0 || is_here && length != size_of::<U64>() {
             return Err(WHAT);

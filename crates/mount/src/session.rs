@@ -57,17 +57,11 @@ pub trait Session: Debug + Send + Sync {
     /// The kernel's, or nobody can do it.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Has connections relayed that are used a lot, when there is time.
-    fn relay_busy(&self);
-
     /// Sees to an operation on a home object that is about to go there under a frame id. False: it goes.
     fn takes(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
     /// Interrupts a request that has not gone home. False: home has it.
     fn interrupts(&self, id: u64) -> bool;
-
-    /// These guests are about to get a connection back that was relayed: they hear of nothing from home before.
-    fn await_return(&self, handle: u64, pids: Vec<u32>);
 }
 
 /// Work that touches guest memory.

@@ -42,7 +42,6 @@ use tracing::{debug, warn};
 
 use crate::admission::{self, Limits, Quota};
 use crate::delivery;
-use crate::door::circuits::Counting;
 use crate::door::installer::Installer;
 use crate::door::{Doors, MemoryTask};
 use crate::fs::connections::Connections;
@@ -278,10 +277,7 @@ fn serve_world(
     );
     let mount = Arc::clone(&doors.mount);
     mount.files.places.begin(&hello.mounts);
-    writer.set_piggyback(Arc::new(Counting {
-        relays: Arc::clone(&mount.files.handles.relays),
-        traffic: Arc::clone(&doors.circuits.traffic),
-    }));
+    writer.set_piggyback(doors.circuits.traffic.clone());
     if let Some(address) = terms.address {
         doors.circuits.set_address(address);
     }
@@ -369,7 +365,6 @@ fn serve_world(
         mounts: Arc::default(),
     };
     let ended = delivery::read(reader, &endpoint, server, notices);
-    mount.files.handles.relays.end();
     if let (Some(contents), Some(init)) = (&mount.files.contents, init)
         && contents.is_busy()
     {

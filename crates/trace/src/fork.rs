@@ -301,7 +301,6 @@ impl Tracer {
                     if let Some(born) = register.process_mut(home_pid) {
                         born.other_maker = (!is_first).then_some(tid);
                     }
-                    self.mount.files.handles.relays.forked(pid, home_pid);
                     if fork.arguments.flags & libc::CLONE_FILES as u64 != 0 {
                         register.note_shared_descriptors([pid, home_pid]);
                     }

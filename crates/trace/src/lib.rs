@@ -254,8 +254,6 @@ pub struct Tracer {
     hushed: bool,
     /// Guests that are kept still, and what is done when all are.
     still: HashSet<u32>,
-    /// Those who do not go on before they have connections back, and how many.
-    returning: HashMap<u32, usize>,
     stilling: Option<quiesce::Stilling>,
 }
 
@@ -285,7 +283,6 @@ impl Tracer {
             frozen: false,
             hushed: false,
             still: HashSet::new(),
-            returning: HashMap::new(),
             stilling: None,
         }
     }
@@ -425,12 +422,6 @@ impl Tracer {
             } => self.keep_still(&pids, (sender, later), then.0),
             Order::Force { calls, then } => self.force(calls, then.0),
             Order::EndStillness => self.end_stillness(),
-            Order::AwaitReturn { pids, answer } => {
-                self.await_return(&pids);
-                // Who asks waits no longer than he likes.
-                let _ = answer.try_send(());
-            }
-            Order::Returned { pids } => self.returned(&pids),
             Order::Guests { answer } => {
                 let executed = self.processes.iter().filter(|(_, process)| process.executed);
                 let guests = executed.map(|(pid, _)| *pid).collect();

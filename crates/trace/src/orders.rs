@@ -103,10 +103,6 @@ pub enum Order {
     },
     /// Nobody need be still any longer.
     EndStillness,
-    /// These guests do not get back to their programs before they have a connection itself again; they need not be still when this is answered.
-    AwaitReturn { pids: Vec<u32>, answer: SyncSender<()> },
-    /// They have it.
-    Returned { pids: Vec<u32> },
     /// A guest wants to hear when its parent ends (`PR_SET_PDEATHSIG`), and has told home: see to that, then answer the call.
     MindParent { pid: u32, answer: Answered },
     /// A signal may have become pending for a thread that waits in a forwarded call.

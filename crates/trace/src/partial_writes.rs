@@ -251,7 +251,7 @@ fn wants_all((leader, descriptor): (i32, u32), flags: u64) -> bool {
         Some(kind == rustix::net::SocketType::STREAM)
     };
     how == libc::MSG_WAITALL as u64
-        && matches!(shown(leader, descriptor), Some(Shown::Private | Shown::Socket(_)))
+        && matches!(shown(leader, descriptor), Some(Shown::Private))
         && is_stream() == Some(true)
         && !have_descriptors_come(leader, descriptor)
 }

@@ -144,7 +144,7 @@ impl Tracer {
 
     /// Whether a guest's threads stay where they stop.
     pub(super) fn is_to_be_still(&self, pid: u32) -> bool {
-        self.still.contains(&pid) || self.returning.contains_key(&pid)
+        self.still.contains(&pid)
     }
 
     /// Whether a thread stays where it stops.
@@ -156,27 +156,6 @@ impl Tracer {
                 || self.is_to_be_still(thread.pid);
             is_wanted && !self.has_borrowed(thread.pid)
         })
-    }
-
-    /// Guests do not go on before they have something back.
-    pub(super) fn await_return(&mut self, pids: &[u32]) {
-        for &pid in pids {
-            *self.returning.entry(pid).or_default() += 1;
-            self.stop(pid, None);
-        }
-    }
-
-    /// They have it.
-    pub(super) fn returned(&mut self, pids: &[u32]) {
-        for pid in pids {
-            if let Some(count) = self.returning.get_mut(pid) {
-                *count -= 1;
-                if *count == 0 {
-                    self.returning.remove(pid);
-                }
-            }
-        }
-        self.resume_parked(None);
     }
 
     /// Goes on with what was to be done when guests are still, if they are.

@@ -24,7 +24,6 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use afield_abi::arch::native::detour::{DETOUR_BYTES, MARK, WayOut, site_of, way_out};
 use afield_abi::syscalls::{self, Restart, nr};
 use tracing::debug;
 
@@ -343,7 +342,6 @@ impl Tracer {
             return self.go_on(tid, Resume::Run(0));
         }
         call_again(tid);
-        self.leave_detour(tid);
         if !self.dies_at_home(tid, pid, signal) {
             self.go_on(tid, Resume::Run(signal));
         }
@@ -361,26 +359,6 @@ impl Tracer {
             debug!("siginfo of {tid}: {error}");
         }
         false
-    }
-
-    /// A handler may unwind the stack of who it interrupts, as that does by which threads are cancelled: for that he has to be in his program's own code.
-    fn leave_detour(&self, tid: i32) {
-        if !self.mount.files.handles.relays.have_led() {
-            return;
-        }
-        let left = ptrace::registers(tid).and_then(|mut registers| {
-            let Some(WayOut { place, is_marked }) = way_back(tid, registers.rip) else {
-                return Ok(());
-            };
-            registers.rip = place;
-            if is_marked {
-                registers.r9 = MARK.into();
-            }
-            ptrace::set_registers(tid, &registers)
-        });
-        if let Err(error) = left {
-            debug!("registers of {tid}: {error}");
-        }
     }
 
     fn stops_by_default(&self, tid: i32, signal: i32) -> bool {
@@ -440,12 +418,4 @@ impl Tracer {
             debug!("registers of {tid}: {error}");
         }
     }
-}
-
-/// How a thread goes on in its program's own code, if it is on a detour.
-fn way_back(tid: i32, instruction: u64) -> Option<WayOut> {
-    let place = instruction - instruction % DETOUR_BYTES as u64;
-    let mut code = [0; DETOUR_BYTES];
-    memory::read(tid, place, &mut code).ok()?;
-    Some(way_out(site_of(&code, place)?, (instruction - place) as usize))
 }

@@ -8,7 +8,6 @@
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
-// In the long run so many that the embedded node relays the connection long before the end.
 #define ROUNDS scaled(300)
 
 static volatile sig_atomic_t heard;

@@ -1,14 +1,6 @@
 //! Sockets of every family: what one program sees of them, and what programs afield and at home say to each other.
 
-use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::time::{Duration, Instant};
-
-use afield_abi::arch::native::detour::MARK;
-use afield_e2e::{
-    Arena, Case, Ended, Mode, Place, Process, cases, long_cases, mask, need, rounds, user_cases,
-};
+use afield_e2e::{Case, cases, long_cases, mask, rounds, user_cases};
 
 user_cases! {
     connecting: Case::program("connecting");
@@ -34,60 +26,6 @@ user_cases! {
 /// The kernel finds out a moment after the network is made, and then gives the cable an address.
 const CABLE_IS_UP: &str =
     "while ip route show dev cable 2> /dev/null | grep -q linkdown; do sleep 0.01; done";
-
-/// Answers on one connection, with a thread that does nothing if there is a word more.
-const ECHO: &str = "import socket, sys, threading, time\n\
-    if len(sys.argv) > 1: threading.Thread(target=time.sleep, args=[1000], daemon=True).start()\n\
-    l = socket.create_server((\"127.0.0.1\", 0)); print(l.getsockname()[1], flush=True); c = l.accept()[0]\n\
-    while data := c.recv(100): c.send(data)";
-
-/// A connection that is used a lot is the node's own for its guest, if the node is on this machine, and nobody looks at its calls.
-fn is_led_past(test: &str, word: &str) {
-    let mode = Mode {
-        place: Place::Embedded,
-        user: false,
-    };
-    if !mode.is_wanted(test) || !need(test, "python3") {
-        return;
-    }
-    let mut arena = Arena::new(mode);
-    let mut job = arena.start(&arena.afield_script(&format!("exec python3 -c '{ECHO}' {word}")));
-    job.until_output("\n");
-    let port = String::from_utf8(job.output_so_far()).unwrap();
-    let mut stream = TcpStream::connect(format!("127.0.0.1:{}", port.trim())).unwrap();
-    let is_server = |process: &Process| process.is_guest() && process.comm == "python3";
-    let server = arena.watch().all().into_iter().find(is_server).expect("a guest");
-    let is_led_past = || {
-        let call = fs::read_to_string(format!("/proc/{}/syscall", server.pid)).unwrap();
-        let has_socket = server
-            .open_files()
-            .iter()
-            .any(|file| file.to_string_lossy().starts_with("socket:"));
-        has_socket && call.contains(&format!(" {MARK:#x} "))
-    };
-    let until = Instant::now() + Duration::from_secs(30);
-    while !is_led_past() {
-        assert!(Instant::now() < until, "it never is");
-        for _ in 0..10 {
-            let mut data = [0; 100];
-            stream.write_all(&data).unwrap();
-            stream.read_exact(&mut data).unwrap();
-        }
-    }
-    drop(stream);
-    assert_eq!(job.wait().ended, Ended::Exit(0));
-    arena.expect_clean();
-}
-
-#[test]
-fn relayed_and_led_past() {
-    is_led_past("relayed_and_led_past", "");
-}
-
-#[test]
-fn relayed_and_led_past_with_threads() {
-    is_led_past("relayed_and_led_past_with_threads", "threads");
-}
 
 /// The two halves of a conversation, each sent afield or kept at home; both outputs, one after the other.
 fn meeting(server: &str, caller: &str, kind: &str) -> Case {
@@ -334,7 +272,6 @@ fn flowing(peer: &str, guest: &str, seed: u32, steps: u32) -> Case {
 
 const FLOWING: &str = include_str!("../programs/flowing.py");
 const LOCAL_STREAMS: &str = include_str!("../programs/local_streams.py");
-const RELAYING: &str = include_str!("../programs/relaying.py");
 const TAKING_TURNS: &str = include_str!("../programs/taking_turns.py");
 
 /// Both ends of a connection in one program, each written by a thread of its own until both are full, read, and at their end.
@@ -389,10 +326,6 @@ cases! {
         .setup(&format!("cat > local.py <<'END'\n{LOCAL_STREAMS}\nEND\n")).tools(&["python3"]);
     taking_turns: Case::home("mkfifo go done; python3 turns.py peer $((8 * SCALE)) & while ! [ -s port ]; do sleep 0.01; done; $AF python3 turns.py guest $((8 * SCALE)) $(cat port); wait; rm go done port")
         .setup(&format!("cat > turns.py <<'END'\n{TAKING_TURNS}\nEND\n")).tools(&["python3"]).seconds(120);
-    relaying: Case::home("mkfifo place; $AF python3 relaying.py serve place > served & python3 relaying.py call place; wait; cat served; rm place told answer stored")
-        .setup(&format!("cat > relaying.py <<'END'\n{RELAYING}\nEND\n")).tools(&["python3"]).seconds(240);
-    cancelled: Case::home("mkfifo place; $AF $BIN/cancelled serve place > served & $BIN/cancelled call place; wait; cat served; rm place")
-        .with_program("cancelled").seconds(120);
     both_ways: Case::guest("python3 script.py").setup(&format!("cat > script.py <<'END'\n{BOTH_WAYS}\nEND\n")).tools(&["python3"]).seconds(240);
     flowing_from_home: flowing("", "$AF", 1, rounds(400, 1500));
     flowing_to_home: flowing("$AF", "", 4, rounds(400, 1500));
@@ -413,13 +346,8 @@ cases! {
 }
 
 long_cases! {
-    relaying_natively: Case::home("mkfifo place; python3 relaying.py serve place > served & $AF python3 relaying.py call place; wait; cat served; rm place told answer stored")
-        .setup(&format!("cat > relaying.py <<'END'\n{RELAYING}\nEND\n")).tools(&["python3"]).seconds(240);
     flowing_from_home_2: flowing("", "$AF", 2, 1500);
     flowing_from_home_3: flowing("", "$AF", 3, 1500);
-    /// So long that connections are relayed on a node that is on this machine.
-    flowing_for_long: flowing("", "$AF", 7, 6000);
-    flowing_for_long_2: flowing("", "$AF", 16, 6000);
     flowing_in_one_job: Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place").setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n")).tools(&["python3"]).seconds(240);
 }
 

@@ -3,7 +3,6 @@
 use super::Call;
 
 pub mod cpu;
-pub mod detour;
 pub mod portable;
 
 /// `AUDIT_ARCH_X86_64`, which a filter finds in `seccomp_data.arch`.

@@ -6,8 +6,7 @@ use super::Door::{Notify, Trace};
 use super::Len::{Argument, Fixed, Pointee};
 use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Any, Equal};
-use super::{Handler, Len, Row, Rule, call, nr, rule};
-use crate::arch::native::detour;
+use super::{Handler, Len, Row, call, nr, rule};
 
 /// Commands that the session has to see: the node's kernel would answer some by itself (`FIONREAD`, `FIONBIO`, `FIOASYNC`), some
 /// have an argument that is not what their number says (`TIOCSIG`) or has a pointer in it (`SIOCGIFCONF`).
@@ -40,14 +39,6 @@ pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 const PRIVATE: &str = "on private sockets the node's";
 /// Home would know nothing of the address.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
-/// What programs have been led to do: see [`detour`].
-const MARKED: &[Rule] = &[rule(
-    5,
-    Equal(detour::MARK),
-    Node,
-    "a program that uses relayed connections has been led to it",
-)
-.interrupted(Restart)];
 const MESSAGES: &str = "on home's sockets by the deputy, on private ones the node's";
 const OPTIONS: &str = "on private sockets the node's; options whose value has pointers fail with ENOPROTOOPT, but for packet filters";
 const DUPLICATES: &str = "noted, so that the last descriptor's closing is known";
@@ -264,13 +255,11 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::Send)
         .interrupted(Restart)
         .impatient(3, libc::MSG_DONTWAIT)
-        .rules(MARKED)
         .note(MESSAGES),
     call(nr::RECVFROM, Event(Notify))
         .handler(Handler::Receive)
         .interrupted(Restart)
         .impatient(3, libc::MSG_DONTWAIT)
-        .rules(MARKED)
         .note(MESSAGES),
     call(nr::SENDMSG, Event(Notify))
         .handler(Handler::Send)

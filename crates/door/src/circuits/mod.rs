@@ -41,7 +41,6 @@ use self::channel::{Channel, Presence, Said, Way};
 pub use self::channel::{listen, reach};
 use self::requests::{Request, Wish, place_of};
 use self::state::{Socket, Stage, State};
-pub use self::traffic::Counting;
 use self::traffic::{Traffic, uncounted};
 use crate::Doors;
 use crate::calls;

@@ -5,14 +5,13 @@
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_link::frame::Kind;
 use afield_link::piggyback::{News, Piggyback};
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::PassedMessage;
-use afield_mount::fs::handles::relays::Relays;
 use afield_plain::Plain;
 
 /// Longest time until home hears of a message that was read.
@@ -108,24 +107,11 @@ pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     written
 }
 
-/// Asked by the link before each frame.
-#[derive(Debug)]
-pub struct Counting {
-    /// What relayed connections add to the frame.
-    pub relays: Arc<Relays>,
-    /// Counts the frame.
-    pub traffic: Arc<Traffic>,
-}
-
-impl Piggyback for Counting {
-    fn piggyback(&self, about: Option<u64>, news: &mut News) {
+impl Piggyback for Traffic {
+    fn piggyback(&self, _about: Option<u64>, news: &mut News) {
         if !IS_OWN.get() {
-            self.traffic.count();
+            self.count();
         }
-        self.relays.piggyback(about, news);
-        if IS_OWN.get() && !(news.streams.is_empty() && news.full_streams.is_empty()) {
-            self.traffic.count();
-        }
-        news.passed = std::mem::take(&mut self.traffic.untold().passed);
+        news.passed = std::mem::take(&mut self.untold().passed);
     }
 }

@@ -7,11 +7,9 @@
 //! memory, and the deputy makes the call, first without waiting. Options whose value contains a pointer are refused, because the deputy's
 //! kernel would follow it in the deputy; packet filters are passed by value.
 
-pub mod detours;
 mod layout;
 pub mod promotion;
 mod receive;
-mod relayed;
 mod send;
 
 use std::sync::Arc;
@@ -49,13 +47,6 @@ fn restart(notification: &Notification) -> Restart {
 }
 
 impl Door {
-    /// What a connection has failed with that is relayed, or was.
-    fn take_failure(&self, handle: u64) -> Option<i32> {
-        let handles = &self.doors.mount.files.handles;
-        let relayed = handles.relays.take_failure(handle);
-        relayed.or_else(|| handles.streams.take_failure(handle))
-    }
-
     /// Options whose value is more than bytes, and errors that home does not know of; `None` for all others.
     pub(crate) fn set_option(
         &mut self,
@@ -67,7 +58,7 @@ impl Door {
         let (level, name) = (arguments[1] as i32, arguments[2] as i32);
         if (number, level, name) == (nr::GETSOCKOPT, libc::SOL_SOCKET, libc::SO_ERROR)
             && let Some(handle) = self.home_handle(tid, arguments[0] as u32)
-            && let Some(errno) = self.take_failure(handle)
+            && let Some(errno) = self.doors.mount.files.handles.streams.take_failure(handle)
         {
             let length: i32 = read_struct(tid, arguments[4])?;
             let length = usize::try_from(length).map_err(|_| libc::EINVAL)?.min(4);

@@ -206,9 +206,7 @@ impl Door {
             | libc::MSG_CMSG_CLOEXEC;
         let streams = &self.doors.mount.files.handles.streams;
         let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
-        // What home has no more has neither; urgent data home has.
-        let is_urgent = flags & libc::MSG_OOB as u32 != 0;
-        if is_urgent || !is_plain && streams.unread(handle) == 0 {
+        if !is_plain {
             return Ok(Read::Ask);
         }
         let how = streams::How {

@@ -8,7 +8,6 @@ use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
 use afield_link::frame::Kind;
 use afield_link::message::{self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, Passed};
-use afield_link::streams::Order;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
 use afield_plain::Plain;
 use tracing::debug;
@@ -508,9 +507,7 @@ fn send_files(
     doors.begin(call, false, |id| {
         let send = || doors.mount.writer.write_frame(Kind::Call, id, &[&payload]);
         let streams = &doors.mount.files.handles.streams;
-        streams.ask(&doors.mount, handle, (id, Order::Free), || {
-            send().map_err(|_| libc::EIO)
-        })
+        streams.ask(&doors.mount, handle, id, || send().map_err(|_| libc::EIO))
     })
 }
 

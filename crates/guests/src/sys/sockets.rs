@@ -101,37 +101,6 @@ pub fn peek(connection: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
     Ok(rustix::net::recv(connection, bytes, flags)?.0)
 }
 
-/// Whether a TCP connection is one, and this end has not been shut.
-pub fn may_write(connection: BorrowedFd<'_>) -> bool {
-    const ESTABLISHED: u8 = 1;
-    const CLOSE_WAIT: u8 = 8;
-    let mut state = 0u8;
-    let mut length = size_of::<u8>() as libc::socklen_t;
-    // SAFETY: the kernel writes no more than the length says: the first byte of `struct tcp_info`, the state.
-    let outcome = unsafe {
-        libc::getsockopt(
-            connection.as_raw_fd(),
-            libc::SOL_TCP,
-            libc::TCP_INFO,
-            (&raw mut state).cast(),
-            &raw mut length,
-        )
-    };
-    outcome == 0 && [ESTABLISHED, CLOSE_WAIT].contains(&state)
-}
-
-/// Whether what is read next of a TCP connection comes behind out-of-band data.
-///
-/// # References
-/// sockatmark(3)
-pub fn is_at_mark(connection: BorrowedFd<'_>) -> bool {
-    const SIOCATMARK: libc::Ioctl = 0x8905;
-    let mut is_there: libc::c_int = 0;
-    // SAFETY: the kernel writes one integer, which is alive.
-    let outcome = unsafe { libc::ioctl(connection.as_raw_fd(), SIOCATMARK, &raw mut is_there) };
-    outcome == 0 && is_there != 0
-}
-
 /// Takes as many bytes as `room` has that have come on a TCP connection, which are not copied there.
 pub fn discard(connection: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<usize> {
     let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;

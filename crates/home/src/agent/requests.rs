@@ -118,7 +118,6 @@ impl Session {
                     dispatch_home(&Server { session: self }, execution)?;
                 }
             }
-            Kind::Streams => self.take_relayed(frame.id, &frame.payload)?,
             Kind::Memory => self.memory.take_in(frame.id, frame.payload)?,
             Kind::Passed => self.note_passed(&frame.payload)?,
             Kind::Hello
@@ -127,6 +126,7 @@ impl Session {
             | Kind::FileReply
             | Kind::HandleReply
             | Kind::Invalidate
+            | Kind::Streams
             | Kind::Early => {
                 return Err(SessionError::Violation(format!("frame of kind {:?}", frame.kind)));
             }
@@ -426,21 +426,6 @@ impl Session {
                 Waiting::Flush { .. } | Waiting::Unlock(_) => None,
             },
             Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
-        })
-    }
-
-    /// Has a guest's deputy close an object that the guest has no more.
-    pub(super) fn close_for(&self, pid: u32, handle: u64) -> Result<(), SessionError> {
-        let header = HandleHeader {
-            pid: pid.into(),
-            op: (HandleOp::Close as u32).into(),
-            handle: handle.into(),
-            ..HandleHeader::default()
-        };
-        self.pass_operation(&Frame {
-            kind: Kind::Handle,
-            id: 0,
-            payload: header.as_bytes().to_vec(),
         })
     }
 

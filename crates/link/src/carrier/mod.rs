@@ -354,7 +354,7 @@ impl Carrier {
             inner = self.shared.wait_for_room(inner);
             waited = true;
         }
-        for (kind, _, payload) in around.before(0, false).frames() {
+        for (kind, payload) in around.before().frames() {
             inner.core.send(class_ahead(kind), kind, 0, &[payload])?;
         }
         inner.core.send(class, kind, id, parts)?;
@@ -376,7 +376,7 @@ impl Carrier {
         }
         let has_room = inner.core.has_room(Class::Fence, invalidation::BYTES_MAX);
         if has_room {
-            for (kind, _, payload) in around.before(0, false).frames() {
+            for (kind, payload) in around.before().frames() {
                 inner.core.send(class_ahead(kind), kind, 0, &[payload])?;
             }
             self.shared.pump(&mut inner);

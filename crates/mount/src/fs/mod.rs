@@ -387,7 +387,6 @@ impl Files {
         self.snapshots.end(node);
         if !self.write_behind.has_mappable() && !self.handles.mapped.has_any() {
             self.mapped.end();
-            self.handles.relays.unbar();
         }
     }
 

@@ -17,7 +17,6 @@ use crate::door::sockets::promotion::{Turn, take_turn};
 use crate::door::waits;
 use crate::door::{Doors, circuits};
 use crate::fs::{self, mapped};
-use crate::guests::descriptors::{Shown, shown};
 use crate::guests::status::limits_of;
 use crate::sys::credentials;
 use crate::trace::NotStill;
@@ -176,7 +175,6 @@ fn leave(
     if let Some(parent) = parent {
         waits::leave(doors, parent);
     }
-    take_connections_back(doors, leader)?;
     circuits::moving::depart(doors, leader)?;
     common::become_homes(doors, (pid, leader))?;
     // Nobody else has guests kept still or exchanges descriptors until it has been looked at.
@@ -202,34 +200,6 @@ fn leave(
         .extend(sharing::is_involved(doors, (pid, leader)).then_some(pid));
     drop(turn);
     Ok((described, pages, image))
-}
-
-/// A guest that has a socket of the node's own for a connection of home's gets that itself again.
-fn take_connections_back(doors: &Doors, leader: i32) -> Result<(), Refusal> {
-    let relays = &doors.mount.files.handles.relays;
-    let until = Instant::now() + STILL_TIME_MAX;
-    while !relays.are_none() {
-        let mut relayed = Vec::new();
-        for entry in std::fs::read_dir(format!("/proc/{leader}/fd"))?.flatten() {
-            let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            if let Some(Shown::Socket(socket)) = number.and_then(|number| shown(leader, number)) {
-                relayed.extend(relays.of_socket(socket));
-            }
-        }
-        if relayed.is_empty() {
-            break;
-        }
-        if Instant::now() >= until {
-            return Err(Refusal::temporary(
-                "a connection that it uses a lot cannot be taken back from the node now",
-            ));
-        }
-        for handle in relayed {
-            relays.set_aside(handle, Duration::ZERO);
-        }
-        std::thread::sleep(LOOK_MAX);
-    }
-    Ok(())
 }
 
 /// Has all threads of a guest stop, or wait at home.

@@ -87,14 +87,6 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
             Some((mount, node)) if doors.mount.files.places.is_mount(mount) => match node {
                 _ if node & (HANDLE | SPECIAL) != 0 => {
                     let handle = doors.mount.files.object_of(node);
-                    if handle
-                        .is_some_and(|handle| doors.mount.files.handles.streams.unread_events(handle) != 0)
-                    {
-                        return Err(Refusal::temporary(format!(
-                            "it has not read yet what has come on its {}",
-                            name()
-                        )));
-                    }
                     let given = handle.and_then(|handle| doors.mount.files.handles.give(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
                 }

@@ -93,7 +93,6 @@ fn watched_by(doors: &Doors, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
         }
         let handle = match shown(leader, number) {
             Some(Shown::Handle(handle)) => Some(handle),
-            Some(Shown::Socket(socket)) => handles.relays.of_socket(socket),
             _ => None,
         };
         let handle = handle.ok_or(Refusal::Kind("what an epoll instance watches"))?;

@@ -44,7 +44,6 @@ mod owners;
 mod pairs;
 mod peers;
 mod refusal;
-pub mod relaying;
 mod repose;
 mod survey;
 mod turn;
@@ -528,7 +527,7 @@ impl Move {
                 }
             }
             // That is made otherwise, or home's already.
-            Thing::Memory(_) | Thing::File(..) | Thing::Connection(_) | Thing::Relayed(_) => {
+            Thing::Memory(_) | Thing::File(..) => {
                 return Err(Refusal::Failed(libc::EINVAL));
             }
             Thing::Counter(_) => {

@@ -11,7 +11,7 @@ use afield_link::open_files::{Info, links};
 use super::Refusal;
 use super::repose::Repose;
 use crate::Doors;
-use crate::descriptors::{Descriptor, Shown, have_descriptors_come, limit_of_files, look_up, read_name};
+use crate::descriptors::{Descriptor, have_descriptors_come, limit_of_files, look_up};
 use crate::sys::compare::{self, other_open_file, same_open_file};
 
 /// An object of the node's own that is to become home's.
@@ -27,18 +27,9 @@ pub(super) enum Thing {
     Memory(u64),
     /// An open file of home's tree, by a descriptor of the sender's, and what the file service knows it as.
     File(u32, u64),
-    /// A connection of home's, by its handle.
-    Connection(u64),
-    /// The socket that guests have for a connection which is [relayed](super::relaying), by its inode.
-    Relayed(u64),
 }
 
 impl Thing {
-    /// Whether it is never on its way in a message.
-    fn never_travels(&self) -> bool {
-        matches!(self, Self::Relayed(_))
-    }
-
     /// What a descriptor of the sender's is of.
     pub(super) fn of(link: &[u8], number: u32) -> Result<Self, Refusal> {
         if let Some(inode) = inode_in(link, b"pipe:[") {
@@ -130,7 +121,7 @@ pub(super) fn survey(
     let mut epolls = Vec::new();
     let mut unclear = BTreeSet::new();
     // What is on its way first: if it arrives meanwhile, it is in a table.
-    if !things.iter().all(Thing::never_travels) {
+    if !things.is_empty() {
         for thread in guests.iter().flat_map(Guest::one_of_each_table) {
             for (number, link) in descriptors(thread) {
                 if link.starts_with(b"socket:[") && have_descriptors_come(thread, number) {
@@ -177,7 +168,7 @@ pub(super) fn survey(
     let mut watches = Vec::new();
     if pids.is_subset(still) {
         one_file_each(&found)?;
-        match self::watches(&epolls, &found, things) {
+        match self::watches(&epolls, &found) {
             Ok((found, watching)) => {
                 watches = found;
                 pids.extend(watching);
@@ -281,14 +272,7 @@ fn look(
         }
         let end = match (things[thing], flags as i32 & libc::O_ACCMODE) {
             (Thing::Pipe(_), libc::O_RDONLY)
-            | (
-                Thing::Counter(_)
-                | Thing::Memory(_)
-                | Thing::File(..)
-                | Thing::Relayed(_)
-                | Thing::Connection(_),
-                _,
-            ) => 0,
+            | (Thing::Counter(_) | Thing::Memory(_) | Thing::File(..), _) => 0,
             (Thing::Pipe(_), libc::O_WRONLY) => 1,
             (Thing::Pair([first, _]), _) => usize::from(socket_in(&link) != Some(first)),
             _ => return Err(Refusal::Reopened),
@@ -325,13 +309,11 @@ fn is_of(thing: Thing, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool
         Thing::Pipe(inode) => inode_in(link, b"pipe:[") == Some(inode),
         Thing::Counter(number) => link == EVENT_COUNTER && same_open_file((sender, number), descriptor),
         Thing::Pair(ends) => socket_in(link).is_some_and(|socket| ends.contains(&socket)),
-        Thing::Relayed(socket) => socket_in(link) == Some(socket),
         Thing::File(number, _) => {
             link.starts_with(b"/")
                 && !link.starts_with(MEMORY)
                 && same_open_file((sender, number), descriptor)
         }
-        Thing::Connection(handle) => read_name(link) == Shown::Handle(handle),
         Thing::Memory(inode) => {
             let is_it = |found: Descriptor| found.inode == inode;
             link.starts_with(MEMORY) && look_up(descriptor.0, descriptor.1).is_some_and(is_it)
@@ -383,7 +365,6 @@ pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
 fn watches(
     epolls: &[(u32, i32, u32)],
     holdings: &[Holding],
-    things: &[Thing],
 ) -> Result<(Vec<Watch>, Vec<u32>), (u32, Refusal)> {
     let mut ends: Vec<&Holding> = Vec::new();
     for holding in holdings {
@@ -405,8 +386,8 @@ fn watches(
                 continue;
             };
             pids.push(pid);
-            // One that tells nothing any more (`EPOLLONESHOT`) could not be put there so. Where it must be, it tells of errors.
-            if events & libc::EPOLLERR as u32 == 0 && !things[end.thing].never_travels() {
+            // One that tells nothing any more (`EPOLLONESHOT`) could not be put there so.
+            if events & libc::EPOLLERR as u32 == 0 {
                 return Err((pid, Refusal::Watched));
             }
             let has = holdings.iter().any(|holding| {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tracing::debug;
 
-use crate::calls::ERESTARTNOINTR;
 use crate::forwarded::Call;
 use crate::sys::seccomp::{Answer, Listener};
 use crate::trace::{ForcedCall, OnForced, Order, Task, Waiting};
@@ -25,8 +24,6 @@ struct State {
     waiting: VecDeque<MemoryTask>,
     /// Threads that wait for their turn, or that it ends: whose they are, and the calls in which they do.
     senders: HashMap<i32, (u32, Arc<Listener>, u64)>,
-    /// Threads whose calls are made again after a turn.
-    suspended: Vec<Waiting>,
 }
 
 impl std::fmt::Debug for Promotions {
@@ -61,55 +58,7 @@ impl Promotions {
         }
     }
 
-    /// Does this while a guest is still, when it is nobody else's turn.
-    pub(in crate::sockets) fn while_still(
-        &self,
-        doors: &Doors,
-        pid: u32,
-        task: impl FnOnce(&Arc<Doors>) + Send + 'static,
-    ) {
-        let begin = move |doors: &Arc<Doors>| {
-            let turn = Turn::of_nobody(doors);
-            doors.keep_still(vec![pid], (None, false), move |doors, _| {
-                task(doors);
-                drop(turn);
-            });
-            // They stop on their way out.
-            doors.promotions.resume(doors);
-        };
-        self.queue(doors, Box::new(begin));
-    }
-
-    /// A thread's call is made again after somebody's turn.
-    pub(super) fn suspend(&self, pid: u32, waiting: Waiting) {
-        let mut state = self.state();
-        let way = (pid, Arc::clone(&waiting.listener), waiting.notification);
-        state.senders.insert(waiting.tid, way);
-        state.suspended.push(waiting);
-    }
-
-    /// They are made again now.
-    pub fn resume(&self, doors: &Doors) {
-        let suspended = {
-            let mut state = self.state();
-            let suspended = std::mem::take(&mut state.suspended);
-            for waiting in &suspended {
-                state.senders.remove(&waiting.tid);
-            }
-            suspended
-        };
-        for waiting in suspended {
-            doors.tracer.give(Order::AnswerInterrupted {
-                tid: waiting.tid,
-                listener: waiting.listener,
-                notification: waiting.notification,
-                error: -ERESTARTNOINTR,
-            });
-        }
-    }
-
     fn leave(&self, doors: &Doors, tid: i32) {
-        self.resume(doors);
         doors.tracer.expect_nobody();
         let mut state = self.state();
         state.senders.remove(&tid);
@@ -209,8 +158,6 @@ impl Turn {
             // Nobody may wait any more.
             let _ = sender.send(());
         });
-        // They stop on their way out.
-        self.doors.promotions.resume(&self.doors);
         still.recv_timeout(limit).is_ok()
     }
 

@@ -9,8 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use afield_link::fd_channel::{self, FdChannel, Given};
 use afield_link::streams::{
-    self, ASIDE, BEHIND, EAGER_BYTES, EVENT, HELD, HERE, Head, MORE, OUTPUT, UNKNOWN, WHOLE, WINDOW_BYTES,
-    cost,
+    self, BEHIND, EAGER_BYTES, EVENT, HELD, HERE, Head, MORE, OUTPUT, UNKNOWN, WHOLE, WINDOW_BYTES, cost,
 };
 use rustix::event::PollFlags;
 use rustix::net::{AddressFamily, Shutdown};
@@ -114,8 +113,6 @@ pub(super) struct Flow {
     void: bool,
     /// It is not read or written ahead any more.
     off: bool,
-    /// The node relays it, and waits to be told.
-    owes: bool,
     /// It may be written behind: nobody on the node has the other end, and this one is not shut.
     pub writes: bool,
     /// Its options may have changed.
@@ -138,15 +135,6 @@ pub(super) struct Flow {
     pub freed: Option<u64>,
     /// Bytes of those.
     pub waiting_bytes: usize,
-}
-
-/// Why nothing is told of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Why {
-    /// It is a matter of a moment.
-    Now,
-    /// It stays so.
-    Aside,
 }
 
 const WATCHED: PollFlags = PollFlags::IN
@@ -179,7 +167,6 @@ impl Flow {
             spent: 0,
             void: false,
             off: peer.is_none() && !is_local,
-            owes: false,
             writes,
             doubtful: true,
             backlog: VecDeque::new(),
@@ -221,21 +208,6 @@ impl Flow {
         self.void = false;
     }
 
-    /// The node, which relays it, sends what guests have written, and waits to be told of all anew.
-    ///
-    /// # Errors
-    /// It is more than one does.
-    pub fn relayed(&mut self, data: &[u8]) -> Result<(), TooMuch> {
-        // Who relays does not count on room.
-        let spent = self.spent;
-        let appended = self.append(data);
-        self.spent = spent;
-        appended?;
-        self.asked();
-        self.owes = true;
-        Ok(())
-    }
-
     /// Others may read and write it from now on. With an output that is so from the beginning.
     pub fn give_up(&mut self) {
         self.off = self.output.is_none();
@@ -272,13 +244,12 @@ impl Flow {
         if std::mem::take(&mut self.doubtful) && !stream::is_plain(self.file.as_fd()) {
             // Until its options change again.
             self.doubtful = true;
-            return self.tell_nothing((handle, after), happened, Why::Aside, notes);
+            return self.tell_nothing((handle, after), happened, notes);
         }
         let others = self.input.as_ref().and_then(|input| input.others.as_ref());
         self.off |= others.is_some_and(|others| !others.wait());
         if self.off || self.void {
-            let why = if self.off { Why::Aside } else { Why::Now };
-            return self.tell_nothing((handle, after), happened, why, notes);
+            return self.tell_nothing((handle, after), happened, notes);
         }
         let (mut count, mut more) = (0, false);
         let held = self.wasted > WASTED_BYTES_MAX;
@@ -290,10 +261,10 @@ impl Flow {
         let (mut ready, arrived, come) = match looked {
             Ok(looked) => looked,
             // More comes all the time. The node asks once more.
-            Err(libc::EAGAIN) => return self.tell_nothing((handle, after), happened, Why::Now, notes),
+            Err(libc::EAGAIN) => return self.tell_nothing((handle, after), happened, notes),
             Err(_) => {
                 self.off = true;
-                return self.tell_nothing((handle, after), happened, Why::Aside, notes);
+                return self.tell_nothing((handle, after), happened, notes);
             }
         };
         // That a pipe's writers have gone is its end, which is read behind what is in it.
@@ -304,7 +275,7 @@ impl Flow {
         if ready.difference(ends).intersects(BROKEN) {
             // Urgent data leaves a mark, at which counting ends.
             self.off |= ready.contains(PollFlags::PRI);
-            return self.tell_nothing((handle, after), happened, Why::Aside, notes);
+            return self.tell_nothing((handle, after), happened, notes);
         }
         let behind = !self.is_clear();
         if behind {
@@ -318,15 +289,15 @@ impl Flow {
         if come.is_none() && ready.contains(PollFlags::IN) {
             let Some(there) = self.look(held, notes.scratch) else {
                 self.off = true;
-                return self.tell_nothing((handle, after), happened, Why::Aside, notes);
+                return self.tell_nothing((handle, after), happened, notes);
             };
             count = (self.seen.len() - self.spoken).min(notes.budget);
             more = there > self.pushed + count;
         }
         // Asked after the look: what was sent before any byte that is told now is known by now.
         if (has_come || count > 0) && (guests.has_news)() {
-            // Who asks the deputy hears of the signal before. Who relays is told when he would be.
-            return !self.owes && self.tell_nothing((handle, after), happened, Why::Now, notes);
+            // Who asks the deputy hears of the signal before.
+            return self.tell_nothing((handle, after), happened, notes);
         }
         // What was seen before the kernel said so is no news when it does, or who waits for edges would have one too many.
         let happened = self.told.map_or(happened, |told| {
@@ -382,7 +353,6 @@ impl Flow {
             self.pushed += count;
             self.spoken += count;
             self.told = Some(now);
-            self.owes = false;
         }
         if self.spoken == self.seen.len() && !more {
             // There are many connections, most of them quiet.
@@ -396,7 +366,7 @@ impl Flow {
     fn tell_room(&mut self, (handle, after): (u64, u64), room: Option<u64>, notes: &mut Notes<'_>) -> bool {
         let is_broken = ready_for(self.file.as_fd(), PollFlags::OUT).intersects(BROKEN);
         let Some(room) = room.filter(|_| !is_broken) else {
-            return self.tell_nothing((handle, after), false, Why::Now, notes);
+            return self.tell_nothing((handle, after), false, notes);
         };
         let room = if self.is_clear() { room } else { 0 };
         let left = self.told.map_or(0, |told| told.limit.saturating_sub(self.spent));
@@ -507,22 +477,11 @@ impl Flow {
         Some(there)
     }
 
-    fn tell_nothing(
-        &mut self,
-        (handle, after): (u64, u64),
-        happened: bool,
-        why: Why,
-        notes: &mut Notes<'_>,
-    ) -> bool {
+    fn tell_nothing(&mut self, (handle, after): (u64, u64), happened: bool, notes: &mut Notes<'_>) -> bool {
         let was_told = self.told.take().is_some();
         self.void |= was_told;
-        if was_told || happened || self.owes {
-            let mut head = unknown(handle, after);
-            if why == Why::Aside {
-                head.flags = (UNKNOWN | ASIDE).into();
-            }
-            streams::encode(notes.payload, head, &[]);
-            self.owes = false;
+        if was_told || happened {
+            streams::encode(notes.payload, unknown(handle, after), &[]);
         }
         true
     }

@@ -53,7 +53,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use afield_link::fd_channel::FdChannel;
 use afield_link::piggyback::{News as Going, Piggyback};
-use afield_link::streams::{self, News};
+use afield_link::streams;
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use tracing::{debug, warn};
 
@@ -618,34 +618,6 @@ impl Streams {
         result.map(|()| tells)
     }
 
-    /// Whether a node on this machine has connections itself, and may relay them.
-    pub fn may_relay(&self) -> bool {
-        self.fd_channel.is_some()
-    }
-
-    /// A node relays connections, and sends by a frame of this id what guests have written that it could not write itself. It is told of none of them
-    /// before all is taken in, or it would take what has come while that is counted for the next time.
-    ///
-    /// # Errors
-    /// It sends more than it can have got.
-    pub fn relayed(&self, id: u64, all: &[News<'_>]) -> Result<(), TooMuch> {
-        let mut known = lock(&self.known);
-        let known = &mut *known;
-        for news in all {
-            let handle = news.head.handle.get();
-            let Some(entry) = known.entries.get_mut(&handle) else {
-                continue;
-            };
-            entry.after = id;
-            if let Some(flow) = &mut entry.flow {
-                flow.relayed(news.data)?;
-                known.news.entry(handle).or_default();
-                self.unfinished.store(true, Ordering::Release);
-            }
-        }
-        Ok(())
-    }
-
     /// Whether all that a guest has written to its connections is on its way.
     pub fn are_clear(&self, pid: u32) -> bool {
         if self.is_empty() {
@@ -899,24 +871,5 @@ impl Session {
             self.streams.call_listener();
         }
         Ok(())
-    }
-
-    /// A node on this machine relays connections: what guests have written, and which of them they have closed.
-    pub(super) fn take_relayed(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
-        if !self.streams.may_relay() {
-            return Err(SessionError::Violation("news of streams".to_owned()));
-        }
-        let all = streams::decode(payload)?;
-        let relayed = self.streams.relayed(id, &all);
-        relayed.map_err(|error| SessionError::Violation(error.to_string()))?;
-        for news in all {
-            let handle = news.head.handle.get();
-            if news.head.flags.get() & streams::GONE != 0 {
-                for pid in self.streams.guests_of(handle) {
-                    self.close_for(pid, handle)?;
-                }
-            }
-        }
-        self.tell_streams()
     }
 }

@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 
 use afield_link::fd_channel::Given;
 use afield_link::streams::{
-    ASIDE, EAGER_BYTES, EVENT, HERE, MORE, News, UNKNOWN, WHOLE, WINDOW_BYTES, cost, decode,
+    EAGER_BYTES, EVENT, HERE, MORE, News, UNKNOWN, WHOLE, WINDOW_BYTES, cost, decode,
 };
 
 use afield_link::wire::{HandleHeader, HandleOp};
@@ -143,7 +143,7 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     assert_eq!(news.head.after.get(), 99);
     // More than there is cannot have been read.
     assert!(streams.consume(HANDLE, 1 << 40));
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
 }
 
 #[test]
@@ -441,7 +441,7 @@ fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
     drop(peer);
     await_hang_up(&guest);
     guest.shutdown(std::net::Shutdown::Write).unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     // On its way when that was told.
     assert!(!streams.consume(HANDLE, 2));
     assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
@@ -516,30 +516,10 @@ fn what_is_given_away_is_not_known_any_more() {
     begin(&streams, &guest);
     told(&streams);
     streams.give_away(HANDLE);
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     peer.write_all(b"x").unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     assert_eq!(told(&streams), []);
-}
-
-#[test]
-fn what_a_node_relays_is_written_and_all_is_told_anew() {
-    let (guest, mut peer) = pair();
-    let streams = Streams::new(None).unwrap();
-    begin(&streams, &guest);
-    told(&streams);
-    let mut records = Vec::new();
-    for data in [&b"hi"[..], b" there"] {
-        streams::encode(&mut records, unknown(HANDLE, 0), data);
-    }
-    streams.relayed(5, &decode(&records).unwrap()).unwrap();
-    let mut written = [0; 8];
-    peer.read_exact(&mut written).unwrap();
-    assert_eq!(&written, b"hi there");
-    let payload = told(&streams);
-    let head = only(&payload).head;
-    assert_eq!((head.after.get(), head.flags.get() & WHOLE), (5, WHOLE));
-    assert_eq!(streams.guests_of(HANDLE), [PID]);
 }
 
 #[test]
@@ -549,13 +529,13 @@ fn a_connection_with_urgent_data_is_not_told_of_any_more() {
     begin(&streams, &guest);
     told(&streams);
     rustix::net::send(&peer, b"!", rustix::net::SendFlags::OOB).unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     // It is read, and its mark is still there: what the kernel says of how much there is ends at that.
     rustix::net::recv(&guest, &mut [0; 1][..], rustix::net::RecvFlags::OOB).unwrap();
     (&peer).write_all(b"behind it").unwrap();
     assert_eq!(ask(&streams, HandleOp::Poll, 60), Passing::On);
     streams.answered(60);
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
 }
 
 /// Changes files, and then writes to a guest, while the agent looks for changes.

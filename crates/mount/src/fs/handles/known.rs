@@ -1,14 +1,13 @@
 //! What the session knows of each home object: what it is ready for, who polls it, how it is used.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_abi::fuse::Attributes;
 use afield_link::wire::{HandleReply, Inherited, NODE_HANDLE, deaf, note};
 
 use super::closing::Closings;
 use super::mapped::Mapped;
-use super::relays::Relays;
 use super::streams::Streams;
 use crate::descriptors::Descriptor;
 use crate::fs::HANDLE;
@@ -126,8 +125,6 @@ pub struct Handles {
     pollers: Mutex<HashMap<u64, Vec<u32>>>,
     /// Connections of which home tells ahead.
     pub streams: Streams,
-    /// Those of them that are relayed.
-    pub relays: Arc<Relays>,
     /// Files that are mapped.
     pub mapped: Mapped,
     /// Closed descriptors of objects that may have others.
@@ -143,7 +140,6 @@ impl Handles {
             watchers: Mutex::default(),
             pollers: Mutex::default(),
             streams: Streams::default(),
-            relays: Arc::default(),
             mapped: Mapped::default(),
             closings: Closings::default(),
         }

@@ -20,7 +20,6 @@ mod known;
 mod mapped;
 mod open;
 mod operations;
-pub mod relays;
 mod replies;
 pub mod streams;
 
@@ -83,7 +82,6 @@ impl Asked {
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             What::Store { waited, .. } => waited.map(|(unique, _)| unique),
-            What::Rest { .. } => None,
             _ => Some(unique),
         }
     }
@@ -137,11 +135,6 @@ enum What {
     Store {
         length: usize,
         waited: Option<(u64, u32)>,
-    },
-    /// What has come behind what a relay has left, for those who read both: how much there is, or that.
-    Rest {
-        size: usize,
-        is_there: bool,
     },
     Poll,
     FileSystem,
@@ -383,15 +376,13 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 files.handles.note_poller(request.handle, pid);
                 files.handles.watch(request.handle, request.kernel_handle);
             }
-            // Of what home has no more it does not speak.
-            let unread = files.handles.streams.unread_events(request.handle);
             if let Some(ready) = files.handles.streams.ready(request.handle) {
-                let events = poll_events(ready | unread) & request.events;
+                let events = poll_events(ready) & request.events;
                 return Ok(Outcome::Reply(poll_reply(unique, events)));
             }
             let known = files.handles.get(request.handle).unwrap_or_default();
             if let Some(ready) = known.ready.filter(|_| known.watcher == pid && !known.lent) {
-                let events = poll_events(ready | unread) & request.events;
+                let events = poll_events(ready) & request.events;
                 return Ok(Outcome::Reply(poll_reply(unique, events)));
             }
             let operation = Operation {
@@ -411,10 +402,6 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
         }
         Opcode::Flush => {
             let request: FlushRequest = read(body)?;
-            if files.handles.relays.has(request.handle) {
-                // Guests have another socket in its place.
-                return Ok(Outcome::Reply(error_reply(unique, 0)));
-            }
             closing::flush(shared, unique, (request.handle, node), (pid, tid))
         }
         Opcode::Sync => {

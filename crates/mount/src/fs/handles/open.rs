@@ -88,7 +88,7 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
             debug!("telling home: {error}");
         }
     }
-    if (release.handle & NODE_HANDLE != 0 || passed) && !handles.relays.has(release.handle) {
+    if release.handle & NODE_HANDLE != 0 || passed {
         handles.forget(release.handle);
     }
 }

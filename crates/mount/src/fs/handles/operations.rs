@@ -1,7 +1,6 @@
 //! Operations on home objects: from the file door's requests, and from calls.
 
 use afield_link::frame::Kind;
-use afield_link::streams::order_of;
 use afield_link::wire::{HandleHeader, HandleOp};
 use afield_plain::Plain;
 use tracing::debug;
@@ -94,11 +93,7 @@ impl Operation<'_> {
                 })
         };
         match self.op.is_answered() && id != 0 {
-            true => shared
-                .files
-                .handles
-                .streams
-                .ask(shared, self.handle, (id, order_of(self.op)), send),
+            true => shared.files.handles.streams.ask(shared, self.handle, id, send),
             false => send(),
         }
     }

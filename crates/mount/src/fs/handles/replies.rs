@@ -14,7 +14,7 @@ use tracing::debug;
 use super::super::{data_reply, error_reply};
 use super::known::{Known, poll_events};
 use super::open::open_reply;
-use super::{Asked, What, look_of, mapped, poll_reply, streams};
+use super::{Asked, What, look_of, mapped, poll_reply};
 use crate::leases::Lease;
 use crate::session::{Correction, Order, STAT_BYTES, Shared};
 use crate::sys::{memory, signals};
@@ -33,11 +33,6 @@ pub fn replied(
     files.handles.learn(request.handle, request.pid, look_of(reply));
     if let What::Store { length, waited } = request.kind {
         mapped::stored(shared, (request.pid, request.handle), (length, waited), result);
-        return Ok(());
-    }
-    if let What::Rest { size, is_there } = request.kind {
-        let who = (request.handle, request.pid);
-        streams::hear_of_rest(shared, who, (size, is_there), (result, data));
         return Ok(());
     }
     if result == -i64::from(RESTART) {
@@ -167,10 +162,7 @@ pub fn replied(
             });
             return Ok(());
         }
-        What::Poll => {
-            let unread = files.handles.streams.unread_events(request.handle);
-            poll_reply(unique, poll_events(result as u32 | unread))
-        }
+        What::Poll => poll_reply(unique, poll_events(result as u32)),
         What::Seek => data_reply(
             unique,
             &[SeekReply {
@@ -187,7 +179,7 @@ pub fn replied(
             let failed = |known: &mut Known| std::mem::take(&mut known.failed);
             error_reply(unique, files.handles.change(request.handle, failed).unwrap_or(0))
         }
-        What::Store { .. } | What::Rest { .. } => return Ok(()),
+        What::Store { .. } => return Ok(()),
         What::Ioctl {
             command,
             encoded,

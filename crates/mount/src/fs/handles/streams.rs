@@ -18,18 +18,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_abi::sockets::is_told_once;
 use afield_link::fd_channel::Connection;
-use afield_link::frame::FILE_ID;
 use afield_link::stream::LinkError;
-use afield_link::streams::{self, NOT_HERE, Order};
+use afield_link::streams::{self, NOT_HERE};
 use afield_link::wire::{HandleOp, NODE_HANDLE};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
 use self::flow::{BROKEN, Flow, Here, Parked};
 use super::operations::Operation;
-use super::relays::{Heard, Start, Unread};
-use super::{Asked, What};
-use crate::fs::{Pending, TRANSFER_BYTES_MAX, local_home};
+use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 use crate::sys::sockets::{discard, peek};
 
@@ -52,8 +49,6 @@ pub struct Streams {
     waiting: Arc<AtomicUsize>,
     /// For reading from connections that home has handed over.
     buffers: Mutex<Vec<Vec<u8>>>,
-    /// Held while what home says is taken in.
-    hearing: Mutex<()>,
 }
 
 /// What a read comes to.
@@ -83,53 +78,6 @@ pub struct How {
 /// Home is to tell what has come.
 fn not_here(shared: &Shared, handle: u64, pid: u32) {
     tell_read(shared, (handle, pid), NOT_HERE);
-}
-
-/// Asks home how much has come behind what a relay has left, which is less than so many bytes; or for that much of it. A read that finds nothing would
-/// take an error from who reads next.
-fn ask_for_rest(shared: &Shared, (handle, pid): (u64, u32), size: usize, is_there: bool) {
-    let unique = shared.files.coherent.own_number();
-    let asked = Asked {
-        pid,
-        interrupted: false,
-        tid: 0,
-        handle,
-        kind: What::Rest { size, is_there },
-    };
-    shared.files.expect(unique, Pending::Handle(asked));
-    let operation = match is_there {
-        true => Operation {
-            size: size.min(TRANSFER_BYTES_MAX - 1),
-            flags: libc::O_NONBLOCK as u32,
-            ..Operation::new(HandleOp::Read, handle)
-        },
-        false => Operation {
-            argument: libc::FIONREAD,
-            size: size_of::<i32>(),
-            ..Operation::new(HandleOp::Ioctl, handle)
-        },
-    };
-    if operation.send(shared, pid, unique | FILE_ID).is_err() {
-        shared.files.take(unique);
-        shared.files.handles.streams.completed(shared, handle, &[]);
-    }
-}
-
-/// Home's answer to that.
-pub(super) fn hear_of_rest(
-    shared: &Shared,
-    (handle, pid): (u64, u32),
-    (size, is_there): (usize, bool),
-    (result, data): (i64, &[u8]),
-) {
-    let count = data.first_chunk().copied().map_or(0, i32::from_ne_bytes);
-    match (is_there, usize::try_from(count)) {
-        (false, Ok(count @ 1..)) if result >= 0 => {
-            ask_for_rest(shared, (handle, pid), size.min(count), true);
-        }
-        (false, _) => shared.files.handles.streams.completed(shared, handle, &[]),
-        (true, _) => shared.files.handles.streams.completed(shared, handle, data),
-    }
 }
 
 /// A guest has read so many bytes of which home has told.
@@ -186,33 +134,12 @@ impl Streams {
         let Some(flow) = self.flow(handle) else {
             return shared.with_memory(again);
         };
-        let asker = {
-            let mut state = lock(&flow.state);
-            if !state.expects(size) && !state.lacks(size) {
-                drop(state);
-                return shared.with_memory(again);
-            }
-            let is_first = state.parked.is_empty() && state.lacks(size);
-            state.parked.push(Parked { size, again });
-            state.asker.filter(|_| is_first)
-        };
-        if let Some(pid) = asker {
-            ask_for_rest(shared, (handle, pid), size, false);
-        }
-    }
-
-    /// Home has said what has come behind what a relay has left.
-    fn completed(&self, shared: &Shared, handle: u64, data: &[u8]) {
-        let Some(flow) = self.flow(handle) else {
-            return;
-        };
         let mut state = lock(&flow.state);
-        state.unread.bytes.extend_from_slice(data);
-        state.unread.is_whole = true;
-        state.asker = None;
-        let reads = state.unpark();
-        drop(state);
-        reads.into_iter().for_each(|task| shared.with_memory(task));
+        if !state.expects(size) {
+            drop(state);
+            return shared.with_memory(again);
+        }
+        state.parked.push(Parked { size, again });
     }
 
     /// It gets out of the session's hands: nothing is known of it any more.
@@ -234,14 +161,13 @@ impl Streams {
         &self,
         shared: &Shared,
         handle: u64,
-        (id, order): (u64, Order),
+        id: u64,
         send: impl FnOnce() -> Result<T, i32>,
     ) -> Result<T, i32> {
         let Some(flow) = self.flow(handle) else {
             return send();
         };
         let _order = lock(&flow.order);
-        shared.files.handles.relays.ask_with(handle, id, order);
         {
             let mut state = lock(&flow.state);
             state.begin(id);
@@ -292,17 +218,12 @@ impl Streams {
         let _order = lock(&flow.order);
         let count = {
             let mut state = lock(&flow.state);
-            if state.lacks(size) {
-                state.asker.get_or_insert(pid);
-                return Read::Soon;
-            }
-            if size > 0 && !state.unread.is_empty() {
-                let (read, of_home) = state.read_unread(size, how.peek, give);
-                drop(state);
-                if of_home > 0 && !how.peek {
-                    consume(shared, (handle, pid), of_home);
-                }
-                return read;
+            if size > 0
+                && let Some(errno) = state.failed.take()
+            {
+                state.note_empty();
+                state.forget();
+                return Read::Failed(errno);
             }
             let there = state.there();
             if !state.is_told() || size == 0 {
@@ -324,9 +245,6 @@ impl Streams {
             }
             if let Some(here) = &state.here {
                 let connection = Arc::clone(&here.connection);
-                if state.use_once() {
-                    shared.session.relay_busy();
-                }
                 drop(state);
                 return self.take(&flow, &connection, (there.min(size), how), give);
             }
@@ -403,69 +321,6 @@ impl Streams {
         }
     }
 
-    /// Connections that are used so much that they are to be relayed.
-    pub fn busy(&self) -> Vec<u64> {
-        let flows = lock(&self.flows);
-        let is_busy = |flow: &Flow| {
-            let state = lock(&flow.state);
-            state.uses >= state.uses_min() / 2 && state.may_be_relayed()
-        };
-        let busy = flows.iter().filter(|(_, flow)| is_busy(flow));
-        busy.map(|(handle, _)| *handle).collect()
-    }
-
-    /// A connection cannot be relayed as things are: later perhaps.
-    pub fn postpone(&self, handle: u64) {
-        if let Some(flow) = self.flow(handle) {
-            let mut state = lock(&flow.state);
-            state.uses = 0;
-            state.postponed += 1;
-        }
-    }
-
-    /// Hands what is known of a connection to who relays it from now on. Its guests are still.
-    pub fn hand_over<T>(&self, handle: u64, begin: impl FnOnce(Start) -> T) -> Option<T> {
-        let _hearing = lock(&self.hearing);
-        let flow = self.flow(handle)?;
-        let mut state = lock(&flow.state);
-        if !state.may_be_relayed() {
-            return None;
-        }
-        let here = state.here.take()?;
-        let start = Start {
-            connection: here.connection,
-            known: state.known,
-            last: state.last,
-            come: here.come,
-            taken: here.taken,
-            ready: state.ready,
-        };
-        state.forget();
-        Some(begin(start))
-    }
-
-    /// Guests have a connection itself again, which was relayed. Its guests are still.
-    pub fn take_back(&self, shared: &Shared, (handle, pid): (u64, u32), unread: Unread) {
-        if let Some(flow) = self.flow(handle) {
-            let mut state = lock(&flow.state);
-            state.forget();
-            let failed = unread.failed.or(state.unread.failed);
-            (state.stays, state.unread) = (true, Unread { failed, ..unread });
-        }
-        not_here(shared, handle, pid);
-    }
-
-    /// How many bytes are read first of a connection that was relayed.
-    pub fn unread(&self, handle: u64) -> usize {
-        self.flow(handle)
-            .map_or(0, |flow| lock(&flow.state).unread.bytes.len())
-    }
-
-    /// What it is ready for on account of them.
-    pub fn unread_events(&self, handle: u64) -> u32 {
-        if self.unread(handle) > 0 { IN } else { 0 }
-    }
-
     /// Takes what home has handed over.
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
@@ -491,20 +346,13 @@ impl Streams {
             return Ok(false);
         };
         let _order = lock(&flow.order);
-        if !shared.files.handles.relays.are_none() {
-            // What was written to relayed connections before goes first. If the link is gone, the session is about to end.
-            let _ = shared.writer.settle();
-        }
         let connection = {
             let mut state = lock(&flow.state);
-            if let Some(errno) = state.unread.failed.take() {
+            if let Some(errno) = state.failed.take() {
                 return Err(errno);
             }
             if !state.has_room(data.len()) {
                 return Ok(false);
-            }
-            if state.use_once() {
-                shared.session.relay_busy();
             }
             let here = state.here.as_ref().filter(|_| !state.written);
             let connection = here.map(|here| Arc::clone(&here.connection));
@@ -551,13 +399,13 @@ impl Streams {
             lock(&self.flows).entry(handle).or_default();
         }
         if let Some(flow) = self.flow(handle) {
-            lock(&flow.state).unread.failed = Some(errno);
+            lock(&flow.state).failed = Some(errno);
         }
     }
 
-    /// What a connection has failed with while it was relayed, for the first who does something with it: home has not to tell of that any more.
+    /// Takes the error that [`keep_failure`](Self::keep_failure) stored.
     pub fn take_failure(&self, handle: u64) -> Option<i32> {
-        lock(&self.flow(handle)?.state).unread.failed.take()
+        lock(&self.flow(handle)?.state).failed.take()
     }
 
     /// Whether so many bytes could be written without asking, as it is now.
@@ -571,19 +419,8 @@ impl Streams {
     /// # Errors
     /// If it makes no sense.
     pub fn hear(&self, shared: &Shared, payload: &[u8]) -> Result<(), LinkError> {
-        let _hearing = lock(&self.hearing);
         for news in streams::decode(payload)? {
             let handle = news.head.handle.get();
-            match shared.files.handles.relays.hear(&news) {
-                Heard::Nothing => {}
-                heard => {
-                    shared.writer.answered(news.head.after.get());
-                    if let Heard::Aside(guests) = heard {
-                        shared.session.await_return(handle, guests);
-                    }
-                    continue;
-                }
-            }
             let flow = self.flow(handle);
             let lacks_it = |flow: &Arc<Flow>| lock(&flow.state).here.is_none();
             if news.here().is_some() && flow.as_ref().is_none_or(lacks_it) {

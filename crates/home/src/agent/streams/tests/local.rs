@@ -54,7 +54,7 @@ fn they_are_read_ahead_and_not_written_behind() {
     streams.consume(HANDLE, 100_000);
     drop(peer);
     await_hang_up(&guest);
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn who_sends_more_than_bytes_is_asked() {
     let mut gift = SendAncillaryBuffer::new(&mut room);
     assert!(gift.push(SendAncillaryMessage::ScmRights(&files)));
     rustix::net::sendmsg(&peer, &[IoSlice::new(b"x")], &mut gift, SendFlags::empty()).unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN | ASIDE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     // It is all there.
     assert_eq!(crate::sys::stream::waiting(guest.as_fd()), Ok(1));
 }

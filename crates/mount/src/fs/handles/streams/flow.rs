@@ -9,16 +9,11 @@ use afield_link::streams::{
     self, BEHIND, EAGER_BYTES, EVENT, HELD, MORE, OUTPUT, UNKNOWN, WHOLE, WINDOW_BYTES, WRITE_BYTES_MAX, cost,
 };
 
-use super::{IN, Read};
-use crate::fs::handles::relays::Unread;
+use super::IN;
 use crate::session::{MemoryTask, STAT_BYTES};
 
 /// Most bytes of all streams of a session that wait to be read here.
 pub(super) const AHEAD_BYTES_MAX: usize = 256 << 20;
-
-/// How often a connection is read and written without asking before it is relayed: guests have to be kept still for that. Then those are, too, that have
-/// come half as far.
-pub(super) const USES_MIN: u32 = 32;
 
 pub(super) const BROKEN: u32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as u32;
 
@@ -59,15 +54,8 @@ pub(super) struct State {
     pub(super) limit: u64,
     /// Reads of so many bytes, which are on their way.
     pub(super) parked: Vec<Parked>,
-    /// Reads and writes that asked nobody since it could not be relayed, and how often that was.
-    pub(super) uses: u32,
-    pub(super) postponed: u32,
-    /// It has been relayed, and will not be again.
-    pub(super) stays: bool,
-    /// What a relay has taken from the connection and not given to guests: that is read first.
-    pub(super) unread: Unread,
-    /// Who reads more than that, while home is asked for what has come behind it.
-    pub(super) asker: Option<u32>,
+    /// An error that home reports only once, stored for the next call.
+    pub(super) failed: Option<i32>,
 }
 
 /// A read that waits for what home is about to tell, and what makes it again.
@@ -156,13 +144,6 @@ impl State {
         self.known && self.more && !self.held && self.there() < size && size <= EAGER_BYTES
     }
 
-    /// Whether home may have some of so many bytes that a relay has left the first of, and nobody knows.
-    pub(super) fn lacks(&self, size: usize) -> bool {
-        let unread = &self.unread;
-        let is_open = !self.known && !unread.is_whole && !unread.is_apart && unread.failed.is_none();
-        is_open && !unread.bytes.is_empty() && unread.bytes.len() < size
-    }
-
     /// How much there is to be read without asking.
     pub(super) fn there(&self) -> usize {
         match &self.here {
@@ -177,7 +158,7 @@ impl State {
             return Vec::new();
         }
         let parked = std::mem::take(&mut self.parked);
-        let waits = |read: &Parked| self.expects(read.size) || self.lacks(read.size);
+        let waits = |read: &Parked| self.expects(read.size);
         let (stay, go): (Vec<_>, Vec<_>) = parked.into_iter().partition(waits);
         self.parked = stay;
         go.into_iter().map(|read| read.again).collect()
@@ -187,47 +168,6 @@ impl State {
         self.known = false;
         self.status.clear();
         self.ahead.clear();
-    }
-
-    /// It was used without asking. True if it is to be relayed.
-    pub(super) fn use_once(&mut self) -> bool {
-        self.uses = self.uses.saturating_add(1);
-        self.uses.is_multiple_of(self.uses_min()) && self.may_be_relayed()
-    }
-
-    /// Reads what a relay has left, and what has come since; with how much of that.
-    pub(super) fn read_unread(
-        &mut self,
-        size: usize,
-        peek: bool,
-        give: impl FnOnce(&[u8]) -> Result<(), i32>,
-    ) -> (Read, usize) {
-        let more = size.saturating_sub(self.unread.bytes.len());
-        let come = match self.known && !self.unread.bytes.is_empty() && !self.unread.is_apart {
-            true => self.ahead.take(more.min(self.ahead.length), peek),
-            false => Vec::new(),
-        };
-        self.note_empty();
-        let read = self
-            .unread
-            .read(size, peek, |bytes| give(&[bytes, &come].concat()));
-        match read {
-            Read::Some(count) => (Read::Some(count + come.len()), come.len()),
-            other => {
-                self.forget();
-                (other, 0)
-            }
-        }
-    }
-
-    /// Each time eight times as often: all who may have it were stopped for nothing.
-    pub(super) fn uses_min(&self) -> u32 {
-        USES_MIN << (3 * self.postponed.min(8))
-    }
-
-    /// Not if its other end is a guest's, too: home lets nobody write ahead there.
-    pub(super) fn may_be_relayed(&self) -> bool {
-        self.here.is_some() && !self.stays && !self.written && self.has_room(1)
     }
 
     /// All that has come is read.
