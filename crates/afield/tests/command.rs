@@ -119,7 +119,7 @@ fn mistakes_are_named() {
         125,
         "",
         &format!(
-            "afield: {}:3: unknown key `verbos`: known are on, spread, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node\n",
+            "afield: {}:3: unknown key `verbos`: known are on, spread, portable, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node\n",
             file.display()
         ),
     );

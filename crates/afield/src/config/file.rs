@@ -5,80 +5,220 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use afield_home::place::{is_address, is_ssh};
+use serde::Deserialize;
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeTable, Deserializer};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::way::{IDLE_SECONDS, Way};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
 
-const KEYS: &str =
-    "on, spread, portable, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node";
-const AGENT_KEYS: &str = "idle_seconds_max, readers";
-const LINK_KEYS: &str = "grace_seconds";
-const FILES_KEYS: &str = "cache, ahead_answers_max, ahead_bytes_max, asked";
-const CONTENTS_KEYS: &str = "bytes_max, directory";
-const NODE_KEYS: &str = "address, command, count, idle_seconds";
-
 /// Most nodes that a command gives.
 const COUNT_MAX: u64 = 4096;
 
-/// What a file says: values with their lines.
-#[derive(Debug, Default)]
+/// An optional value with its position in the file.
+type Entry<T> = Option<Spanned<T>>;
+
+/// The top level of the file.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct File {
-    pub on: Option<(String, usize)>,
-    pub spread: Option<(bool, usize)>,
-    pub portable: Option<(bool, usize)>,
-    pub stay: Option<(Vec<String>, usize)>,
-    pub go: Option<(Vec<String>, usize)>,
-    pub verbose: Option<(bool, usize)>,
-    pub log: Option<(String, usize)>,
-    pub runtime_dir: Option<(PathBuf, usize)>,
-    pub idle_seconds_max: Option<(u64, usize)>,
-    pub readers: Option<(u64, usize)>,
-    pub grace_seconds: Option<(u64, usize)>,
-    pub cache: Option<(bool, usize)>,
-    pub ahead_answers_max: Option<(u64, usize)>,
-    pub ahead_bytes_max: Option<(u64, usize)>,
-    pub asked: Option<(PathBuf, usize)>,
-    pub contents_bytes_max: Option<(u64, usize)>,
-    pub contents_directory: Option<(PathBuf, usize)>,
+    pub on: Entry<String>,
+    pub spread: Entry<bool>,
+    pub portable: Entry<bool>,
+    pub stay: Entry<Vec<String>>,
+    pub go: Entry<Vec<String>>,
+    pub verbose: Entry<bool>,
+    pub log: Entry<String>,
+    pub runtime_dir: Entry<PathBuf>,
+    pub agent: Agent,
+    pub link: Link,
+    pub files: Files,
+    pub contents: Contents,
+    node: BTreeMap<Spanned<String>, Node>,
+    /// The `node` tables after validation.
+    #[serde(skip)]
     pub nodes: BTreeMap<String, Setting<Way>>,
 }
 
+/// The `[agent]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Agent {
+    pub idle_seconds_max: Entry<u64>,
+    pub readers: Entry<u64>,
+}
+
+/// The `[link]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Link {
+    pub grace_seconds: Entry<u64>,
+}
+
+/// The `[files]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Files {
+    pub cache: Entry<bool>,
+    pub ahead_answers_max: Entry<u64>,
+    pub ahead_bytes_max: Entry<u64>,
+    pub asked: Entry<PathBuf>,
+}
+
+/// The `[contents]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Contents {
+    pub bytes_max: Entry<u64>,
+    pub directory: Entry<PathBuf>,
+}
+
+/// A `[node.NAME]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+struct Node {
+    address: Entry<String>,
+    command: Entry<Vec<String>>,
+    count: Entry<u64>,
+    idle_seconds: Entry<u64>,
+}
+
+/// The position of a wrong key or value, and what is wrong with it.
+type Invalid = (Range<usize>, String);
+
 /// Reads the text of the file at `path`, which is only for messages.
 pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
-    let reader = Reader { path, text };
-    let table = DeTable::parse(text).map_err(|error| {
-        let span = error.span().unwrap_or(0..0);
-        reader.error(span, error.message().trim_end().replace('\n', ", "))
-    })?;
-    let mut file = File::default();
-    for (key, value) in table.get_ref() {
-        let name = key.get_ref().as_ref();
-        match name {
-            "on" => file.on = Some(reader.string(name, value)?),
-            "spread" => file.spread = Some(reader.truth(name, value)?),
-            "portable" => file.portable = Some(reader.truth(name, value)?),
-            "stay" => file.stay = Some(reader.strings(name, value)?),
-            "go" => file.go = Some(reader.strings(name, value)?),
-            "verbose" => file.verbose = Some(reader.truth(name, value)?),
-            "log" => {
-                let (filter, line) = reader.string(name, value)?;
-                log_filter(&filter)
-                    .map_err(|message| reader.error(value.span(), format!("`log`: {message}")))?;
-                file.log = Some((filter, line));
-            }
-            "runtime_dir" => file.runtime_dir = Some(reader.path(name, value)?),
-            "agent" => reader.agent(value, &mut file)?,
-            "link" => reader.link(value, &mut file)?,
-            "files" => reader.files(value, &mut file)?,
-            "contents" => reader.contents(value, &mut file)?,
-            "node" => reader.nodes(value, &mut file)?,
-            _ => return Err(reader.unknown(key, "", KEYS)),
+    let located = |(span, message): Invalid| ConfigError::File {
+        path: path.to_owned(),
+        line: line_of(text, span.start),
+        message,
+    };
+    let invalid = |error: toml::de::Error| {
+        (
+            error.span().unwrap_or(0..0),
+            error.message().trim_end().replace('\n', ", "),
+        )
+    };
+    let table = DeTable::parse(text).map_err(invalid).map_err(located)?;
+    let file = File::deserialize(Deserializer::from(table.clone())).map_err(invalid);
+    file.and_then(|file| file.validate(text))
+        .map_err(|(span, message)| {
+            let message = match key_at(table.get_ref(), span.start) {
+                // serde quotes the unknown field, then each known one.
+                Some(key) if message.starts_with("unknown field") => {
+                    let known: Vec<_> = message.split('`').skip(3).step_by(2).collect();
+                    format!("unknown key `{key}`: known are {}", known.join(", "))
+                }
+                Some(key) => format!(
+                    "`{key}`: {}",
+                    message.replace("expected u64", "expected a number that is not negative")
+                ),
+                None => message,
+            };
+            located((span, message))
+        })
+}
+
+/// Pairs a value with its line number in `text`.
+pub fn with_line<T>(text: &str, entry: Entry<T>) -> Option<(T, usize)> {
+    let line = line_of(text, entry.as_ref()?.span().start);
+    Some((entry?.into_inner(), line))
+}
+
+fn line_of(text: &str, offset: usize) -> usize {
+    1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
+}
+
+/// The dotted name of the innermost key whose name or value covers a byte offset.
+fn key_at(table: &DeTable<'_>, offset: usize) -> Option<String> {
+    table.iter().find_map(|(key, value)| {
+        let name = key.get_ref();
+        if key.span().contains(&offset) {
+            return Some(name.to_string());
         }
+        match value.get_ref().as_table().and_then(|table| key_at(table, offset)) {
+            Some(inner) => Some(format!("{name}.{inner}")),
+            None => value.span().contains(&offset).then(|| name.to_string()),
+        }
+    })
+}
+
+/// Fails if the entry is present and `problem` returns a message for it.
+fn check<T>(entry: &Entry<T>, problem: impl FnOnce(&T) -> Option<String>) -> Result<(), Invalid> {
+    let Some(value) = entry else { return Ok(()) };
+    problem(value.get_ref()).map_or(Ok(()), |message| Err((value.span(), message)))
+}
+
+fn check_range(entry: &Entry<u64>, max: u64) -> Result<(), Invalid> {
+    check(entry, |number| {
+        (!(1..=max).contains(number)).then(|| format!("{number} is not between 1 and {max}"))
+    })
+}
+
+impl File {
+    /// Checks what the types do not express, and fills in `nodes`.
+    fn validate(mut self, text: &str) -> Result<Self, Invalid> {
+        check(&self.log, |filter| log_filter(filter).err())?;
+        check_range(&self.agent.readers, READERS_MAX)?;
+        check_range(&self.link.grace_seconds, GRACE_SECONDS_MAX)?;
+        for path in [&self.runtime_dir, &self.files.asked, &self.contents.directory] {
+            check(path, |path| {
+                path.is_relative().then(|| "not an absolute path".into())
+            })?;
+        }
+        for (name, node) in std::mem::take(&mut self.node) {
+            let setting = node.validate(&name, text)?;
+            self.nodes.insert(name.into_inner(), setting);
+        }
+        Ok(self)
     }
-    Ok(file)
+}
+
+impl Node {
+    fn validate(self, name: &Spanned<String>, text: &str) -> Result<Setting<Way>, Invalid> {
+        let invalid = |message: &str| Err((name.span(), message.to_owned()));
+        if RESERVED_NAMES.contains(&name.get_ref().as_str()) {
+            return invalid("this name is reserved");
+        }
+        if name.get_ref().is_empty() || name.get_ref().contains(':') {
+            return invalid("this name would read as an address");
+        }
+        check(&self.address, |address| {
+            (!is_address(address) && !is_ssh(address))
+                .then(|| format!("expected HOST:PORT or ssh://[USER@]HOST[:PORT], not `{address}`"))
+        })?;
+        check(&self.command, |words| {
+            words
+                .first()
+                .is_none_or(String::is_empty)
+                .then(|| "expected a program and its arguments".into())
+        })?;
+        check_range(&self.count, COUNT_MAX)?;
+        check_range(&self.idle_seconds, u32::MAX.into())?;
+        let number = |entry: Entry<u64>| entry.map(|number| number.into_inner() as u32);
+        let (value, line) = match (with_line(text, self.address), with_line(text, self.command)) {
+            (Some((address, line)), None) => {
+                check(&self.count.or(self.idle_seconds), |_| {
+                    Some("only for nodes with a `command`".into())
+                })?;
+                (Way::Address(address), line)
+            }
+            (None, Some((words, line))) => {
+                let way = Way::Command {
+                    words,
+                    count: number(self.count).unwrap_or(1),
+                    idle_seconds: number(self.idle_seconds).unwrap_or(IDLE_SECONDS),
+                };
+                (way, line)
+            }
+            _ => return invalid("set exactly one of `address` and `command`"),
+        };
+        Ok(Setting {
+            value,
+            source: Source::File(line),
+        })
+    }
 }
 
 /// What is logged by a daemon with this setting, or why the setting is wrong.
@@ -122,358 +262,56 @@ pub fn key_text(key: &str) -> String {
     }
 }
 
-struct Reader<'a> {
-    path: &'a Path,
-    text: &'a str,
-}
-
-type Value<'a> = Spanned<DeValue<'a>>;
-
-impl Reader<'_> {
-    fn line(&self, offset: usize) -> usize {
-        let before = &self.text.as_bytes()[..offset.min(self.text.len())];
-        1 + before.iter().filter(|byte| **byte == b'\n').count()
-    }
-
-    fn error(&self, span: Range<usize>, message: String) -> ConfigError {
-        ConfigError::File {
-            path: self.path.to_owned(),
-            line: self.line(span.start),
-            message,
-        }
-    }
-
-    fn unknown(&self, key: &Spanned<std::borrow::Cow<'_, str>>, table: &str, known: &str) -> ConfigError {
-        let message = format!("unknown key `{table}{}`: known are {known}", key.get_ref());
-        self.error(key.span(), message)
-    }
-
-    fn mistyped(&self, name: &str, value: &Value<'_>, wanted: &str) -> ConfigError {
-        let message = format!("`{name}` has to be {wanted}, not {}", described(value.get_ref()));
-        self.error(value.span(), message)
-    }
-
-    fn string(&self, name: &str, value: &Value<'_>) -> Result<(String, usize), ConfigError> {
-        let text = value
-            .get_ref()
-            .as_str()
-            .ok_or_else(|| self.mistyped(name, value, "a string"))?;
-        Ok((text.to_owned(), self.line(value.span().start)))
-    }
-
-    fn strings(&self, name: &str, value: &Value<'_>) -> Result<(Vec<String>, usize), ConfigError> {
-        let wrong = |value| self.mistyped(name, value, "a list of strings");
-        let list = value.get_ref().as_array().ok_or_else(|| wrong(value))?;
-        let texts = list
-            .iter()
-            .map(|entry| Ok(entry.get_ref().as_str().ok_or_else(|| wrong(entry))?.to_owned()));
-        Ok((
-            texts.collect::<Result<_, ConfigError>>()?,
-            self.line(value.span().start),
-        ))
-    }
-
-    fn path(&self, name: &str, value: &Value<'_>) -> Result<(PathBuf, usize), ConfigError> {
-        let (path, line) = self.string(name, value)?;
-        if !path.starts_with('/') {
-            return Err(self.error(value.span(), format!("`{name}` is not an absolute path")));
-        }
-        Ok((path.into(), line))
-    }
-
-    fn truth(&self, name: &str, value: &Value<'_>) -> Result<(bool, usize), ConfigError> {
-        let truth = value
-            .get_ref()
-            .as_bool()
-            .ok_or_else(|| self.mistyped(name, value, "true or false"))?;
-        Ok((truth, self.line(value.span().start)))
-    }
-
-    fn number(&self, name: &str, value: &Value<'_>) -> Result<(u64, usize), ConfigError> {
-        const WANTED: &str = "a number that is not negative";
-        let digits = value
-            .get_ref()
-            .as_integer()
-            .ok_or_else(|| self.mistyped(name, value, WANTED))?;
-        let number = u64::from_str_radix(digits.as_str(), digits.radix()).map_err(|_| {
-            self.error(
-                value.span(),
-                format!("`{name}` has to be {WANTED}, not {}", digits.as_str()),
-            )
-        })?;
-        Ok((number, self.line(value.span().start)))
-    }
-
-    fn table<'v, 't>(&self, name: &str, value: &'v Value<'t>) -> Result<&'v DeTable<'t>, ConfigError> {
-        value
-            .get_ref()
-            .as_table()
-            .ok_or_else(|| self.mistyped(name, value, "a table"))
-    }
-
-    fn agent(&self, value: &Value<'_>, file: &mut File) -> Result<(), ConfigError> {
-        for (key, value) in self.table("agent", value)? {
-            match key.get_ref().as_ref() {
-                "idle_seconds_max" => {
-                    file.idle_seconds_max = Some(self.number("agent.idle_seconds_max", value)?);
-                }
-                "readers" => {
-                    let (readers, line) = self.number("agent.readers", value)?;
-                    if !(1..=READERS_MAX).contains(&readers) {
-                        let message = format!("`agent.readers`: {}", readers_message(readers));
-                        return Err(self.error(value.span(), message));
-                    }
-                    file.readers = Some((readers, line));
-                }
-                _ => return Err(self.unknown(key, "agent.", AGENT_KEYS)),
-            }
-        }
-        Ok(())
-    }
-
-    fn link(&self, value: &Value<'_>, file: &mut File) -> Result<(), ConfigError> {
-        for (key, value) in self.table("link", value)? {
-            match key.get_ref().as_ref() {
-                "grace_seconds" => {
-                    let (seconds, line) = self.number("link.grace_seconds", value)?;
-                    if !(1..=GRACE_SECONDS_MAX).contains(&seconds) {
-                        let message = format!("`link.grace_seconds`: {}", grace_message(seconds));
-                        return Err(self.error(value.span(), message));
-                    }
-                    file.grace_seconds = Some((seconds, line));
-                }
-                _ => return Err(self.unknown(key, "link.", LINK_KEYS)),
-            }
-        }
-        Ok(())
-    }
-
-    fn files(&self, value: &Value<'_>, file: &mut File) -> Result<(), ConfigError> {
-        for (key, value) in self.table("files", value)? {
-            match key.get_ref().as_ref() {
-                "cache" => file.cache = Some(self.truth("files.cache", value)?),
-                "asked" => file.asked = Some(self.path("files.asked", value)?),
-                "ahead_answers_max" => {
-                    file.ahead_answers_max = Some(self.number("files.ahead_answers_max", value)?)
-                }
-                "ahead_bytes_max" => {
-                    file.ahead_bytes_max = Some(self.number("files.ahead_bytes_max", value)?)
-                }
-                _ => return Err(self.unknown(key, "files.", FILES_KEYS)),
-            }
-        }
-        Ok(())
-    }
-
-    fn contents(&self, value: &Value<'_>, file: &mut File) -> Result<(), ConfigError> {
-        for (key, value) in self.table("contents", value)? {
-            match key.get_ref().as_ref() {
-                "bytes_max" => file.contents_bytes_max = Some(self.number("contents.bytes_max", value)?),
-                "directory" => file.contents_directory = Some(self.path("contents.directory", value)?),
-                _ => return Err(self.unknown(key, "contents.", CONTENTS_KEYS)),
-            }
-        }
-        Ok(())
-    }
-
-    fn nodes(&self, value: &Value<'_>, file: &mut File) -> Result<(), ConfigError> {
-        for (key, value) in self.table("node", value)? {
-            let name = key.get_ref().as_ref();
-            if RESERVED_NAMES.contains(&name) {
-                return Err(self.error(
-                    key.span(),
-                    format!("no node can be named `{name}`: it has a meaning of its own"),
-                ));
-            }
-            if name.is_empty() || name.contains(':') {
-                return Err(self.error(
-                    key.span(),
-                    format!("no node can be named `{name}`: it would read as an address"),
-                ));
-            }
-            let setting = self.node(name, key.span(), value)?;
-            file.nodes.insert(name.to_owned(), setting);
-        }
-        Ok(())
-    }
-
-    fn node(&self, name: &str, span: Range<usize>, value: &Value<'_>) -> Result<Setting<Way>, ConfigError> {
-        let prefix = format!("node.{name}.");
-        let (mut address, mut command) = (None, None);
-        let (mut count, mut idle_seconds) = (1, u64::from(IDLE_SECONDS));
-        let mut of_command = None;
-        for (key, value) in self.table(&format!("node.{name}"), value)? {
-            let known = key.get_ref().as_ref();
-            let full = format!("{prefix}{known}");
-            match known {
-                "address" => {
-                    let (text, line) = self.string(&full, value)?;
-                    if !is_address(&text) && !is_ssh(&text) {
-                        let message =
-                            format!("`{full}` has to be HOST:PORT or ssh://[USER@]HOST[:PORT], not `{text}`");
-                        return Err(self.error(value.span(), message));
-                    }
-                    address = Some((text, line));
-                }
-                "command" => command = Some(self.words(&full, value)?),
-                "count" | "idle_seconds" => {
-                    let (number, _) = self.number(&full, value)?;
-                    let (most, place) = match known {
-                        "count" => (COUNT_MAX, &mut count),
-                        _ => (u64::from(u32::MAX), &mut idle_seconds),
-                    };
-                    if !(1..=most).contains(&number) {
-                        let message = format!("`{full}`: {number} is not between 1 and {most}");
-                        return Err(self.error(value.span(), message));
-                    }
-                    *place = number;
-                    of_command = Some((key.span(), full));
-                }
-                _ => return Err(self.unknown(key, &prefix, NODE_KEYS)),
-            }
-        }
-        let (value, line) = match (address, command) {
-            (Some(_), Some(_)) => {
-                let message = format!("node `{name}` has both `address` and `command`: one leads to it");
-                return Err(self.error(span, message));
-            }
-            (None, None) => {
-                return Err(self.error(span, format!("node `{name}` has no `address`, and no `command`")));
-            }
-            (Some((address, line)), None) => {
-                if let Some((span, key)) = of_command {
-                    return Err(self.error(span, format!("`{key}` is for nodes with a `command`")));
-                }
-                (Way::Address(address), line)
-            }
-            (None, Some((words, line))) => {
-                let way = Way::Command {
-                    words,
-                    count: count as u32,
-                    idle_seconds: idle_seconds as u32,
-                };
-                (way, line)
-            }
-        };
-        Ok(Setting {
-            value,
-            source: Source::File(line),
-        })
-    }
-
-    fn words(&self, name: &str, value: &Value<'_>) -> Result<(Vec<String>, usize), ConfigError> {
-        let wanted = || self.mistyped(name, value, "a list of strings, a program and its arguments");
-        let list = value.get_ref().as_array().ok_or_else(wanted)?;
-        let words: Option<Vec<String>> = list
-            .iter()
-            .map(|word| word.get_ref().as_str().map(str::to_owned))
-            .collect();
-        let words = words.filter(|words| words.first().is_some_and(|program| !program.is_empty()));
-        Ok((words.ok_or_else(wanted)?, self.line(value.span().start)))
-    }
-}
-
-fn described(value: &DeValue<'_>) -> &'static str {
-    match value {
-        DeValue::String(_) => "a string",
-        DeValue::Integer(_) | DeValue::Float(_) => "a number",
-        DeValue::Boolean(_) => "true or false",
-        DeValue::Datetime(_) => "a date",
-        DeValue::Array(_) => "a list",
-        DeValue::Table(_) => "a table",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn error(text: &str) -> String {
-        parse(Path::new("c.toml"), text).unwrap_err().to_string()
-    }
-
     #[test]
-    fn errors_name_the_line() {
-        assert_eq!(
-            error("on = \"home\"\n\ncolour = 1\n"),
-            "c.toml:3: unknown key `colour`: known are on, spread, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node"
-        );
-        assert_eq!(
-            error("\non = 3\n"),
-            "c.toml:2: `on` has to be a string, not a number"
-        );
-        assert!(
-            error("on = 'home'\nlog = 'a=b=c'").starts_with("c.toml:2: `log`: `a=b=c` is not a filter: ")
-        );
-        assert!(error("log = 'info, loud'").starts_with("c.toml:1: `log`: `loud` is no level: "));
-        assert_eq!(
-            error("verbose = \"yes\""),
-            "c.toml:1: `verbose` has to be true or false, not a string"
-        );
-        assert_eq!(
-            error("# a\n# b\nagent = 3"),
-            "c.toml:3: `agent` has to be a table, not a number"
-        );
-        assert_eq!(
-            error("[agent]\nreader = 1"),
-            "c.toml:2: unknown key `agent.reader`: known are idle_seconds_max, readers"
-        );
-        assert_eq!(
-            error("[agent]\nidle_seconds_max = -1"),
-            "c.toml:2: `agent.idle_seconds_max` has to be a number that is not negative, not -1"
-        );
-        assert_eq!(
-            error("[agent]\n\nreaders = 65"),
-            "c.toml:3: `agent.readers`: 65 is not between 1 and 64"
-        );
-        assert_eq!(
-            error("stay = \"ld\""),
-            "c.toml:1: `stay` has to be a list of strings, not a string"
-        );
-        assert_eq!(
-            error("[node.a]\n"),
-            "c.toml:1: node `a` has no `address`, and no `command`"
-        );
-        assert_eq!(
-            error("[node.a]\naddress = \"x\""),
-            "c.toml:2: `node.a.address` has to be HOST:PORT or ssh://[USER@]HOST[:PORT], not `x`"
-        );
-        assert_eq!(
-            error("[node.a]\naddress = \"x:1\"\nport = 3"),
-            "c.toml:3: unknown key `node.a.port`: known are address, command, count, idle_seconds"
-        );
-        assert_eq!(
-            error("[node.a]\naddress = \"x:1\"\ncount = 3"),
-            "c.toml:3: `node.a.count` is for nodes with a `command`"
-        );
-        assert_eq!(
-            error("[node.a]\ncommand = [\"sh\"]\ncount = 0"),
-            "c.toml:3: `node.a.count`: 0 is not between 1 and 4096"
-        );
-        assert!(error("[node.a]\ncommand = \"sh\"").contains("a list of strings"));
-        assert!(error("[node.a]\ncommand = []").contains("a list of strings"));
-        assert_eq!(
-            error("\n[node.home]\naddress = \"x:1\""),
-            "c.toml:2: no node can be named `home`: it has a meaning of its own"
-        );
-        assert_eq!(
-            error("runtime_dir = \"x\""),
-            "c.toml:1: `runtime_dir` is not an absolute path"
-        );
-        assert_eq!(
-            error("[contents]\ndirectory = \"x\""),
-            "c.toml:2: `contents.directory` is not an absolute path"
-        );
-        assert_eq!(
-            error("[contents]\nbytes = 1"),
-            "c.toml:2: unknown key `contents.bytes`: known are bytes_max, directory"
-        );
-        assert!(
-            error("on = \"a\"\non = \"b\"\n").starts_with("c.toml:2: "),
-            "{}",
-            error("on = 1\non = 2\n")
-        );
-        assert!(error("on = \"a\"\nverbose =\n").starts_with("c.toml:2: "));
+    fn errors_name_file_line_and_key() {
+        for (text, expected) in [
+            (
+                "on = 'home'\n\ncolour = 1",
+                "3: unknown key `colour`: known are on, ",
+            ),
+            (
+                "[agent]\nreader = 1",
+                "2: unknown key `agent.reader`: known are idle_seconds_max, readers",
+            ),
+            ("[nodes.a]\ncount = 1", "1: unknown key `nodes`"),
+            ("[node.a]\nport = 3", "2: unknown key `node.a.port`"),
+            (
+                "\non = 3",
+                "2: `on`: invalid type: integer `3`, expected a string",
+            ),
+            ("log = 'a=b=c'", "1: `log`: `a=b=c` is not a filter"),
+            ("log = 'info, loud'", "1: `log`: `loud` is no level"),
+            ("verbose = 'yes'", "1: `verbose`: invalid type"),
+            ("# a\n# b\nagent = 3", "3: `agent`: invalid type"),
+            ("agent.readers = -1", "1: `agent.readers`: invalid value"),
+            (
+                "[agent]\n\nreaders = 65",
+                "3: `agent.readers`: 65 is not between 1 and 64",
+            ),
+            (
+                "link = { grace_seconds = 0 }",
+                "1: `link.grace_seconds`: 0 is not",
+            ),
+            ("stay = 'ld'", "1: `stay`: invalid type"),
+            ("stay = ['ld',\n3]", "2: `stay`: invalid type"),
+            ("[node.a]", "1: `node.a`: set exactly one"),
+            ("[node.a]\naddress = 'x'", "2: `node.a.address`: expected HOST"),
+            ("[node.a]\naddress = 'x:1'\ncount = 3", "3: `node.a.count`: only"),
+            ("[node.a]\ncommand = ['sh']\ncount = 0", "3: `node.a.count`: 0 is"),
+            ("[node.a]\ncommand = []", "2: `node.a.command`: expected a"),
+            ("\n[node.home]", "2: `node.home`: this name is reserved"),
+            ("runtime_dir = 'x'", "1: `runtime_dir`: not an absolute path"),
+            ("[contents]\ndirectory = 'x'", "2: `contents.directory`: not an"),
+            ("on = 'a'\non = 'b'", "2: "),
+            ("on = 'a'\nverbose =\n", "2: "),
+        ] {
+            let error = parse(Path::new("c.toml"), text).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("c.toml:{expected}")), "{error}");
+        }
     }
 
     #[test]
@@ -481,9 +319,9 @@ mod tests {
         let text = "on = 'fast'\nverbose = true\nlog = 'debug'\nruntime_dir = '/run/x'\n[agent]\nreaders = 0x10\n\
             idle_seconds_max = 0\n[node.fast]\naddress = '10.0.0.1:70'\n";
         let file = parse(Path::new("c.toml"), text).unwrap();
-        assert_eq!(file.on, Some(("fast".to_owned(), 1)));
-        assert_eq!(file.readers, Some((16, 6)));
-        assert_eq!(file.idle_seconds_max, Some((0, 7)));
+        assert_eq!(with_line(text, file.on), Some(("fast".to_owned(), 1)));
+        assert_eq!(with_line(text, file.agent.readers), Some((16, 6)));
+        assert_eq!(with_line(text, file.agent.idle_seconds_max), Some((0, 7)));
         assert_eq!(file.nodes["fast"].source, Source::File(9));
     }
 }

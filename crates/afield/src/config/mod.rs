@@ -17,6 +17,7 @@ use afield_home::spread::Pins;
 use afield_home::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
 use environment::{choose, default_path, folder, folder_in, grace, log, names, number, readers, text, truth};
+use file::with_line;
 use thiserror::Error;
 use tracing_subscriber::filter::Targets;
 use way::Way;
@@ -229,8 +230,8 @@ impl Settings {
             (None, Some(path)) => (PathBuf::from(path), true),
             (None, None) => (default_path(environment), false),
         };
-        let file = match std::fs::read_to_string(&path) {
-            Ok(text) => Some(file::parse(&path, &text)?),
+        let source = match std::fs::read_to_string(&path) {
+            Ok(text) => Some(text),
             // A directory on the way that is none is as good as a missing file.
             Err(error)
                 if !asked_for
@@ -243,50 +244,51 @@ impl Settings {
             }
             Err(source) => return Err(ConfigError::Unreadable { path, source }),
         };
-        let exists = file.is_some();
-        let file = file.unwrap_or_default();
+        let exists = source.is_some();
+        let source = source.unwrap_or_default();
+        let file = file::parse(&path, &source)?;
         Ok(Self {
             file: (path, exists),
             on: choose(
                 ("--on", options.on.clone()),
                 ("AFIELD_ON", text(environment, "AFIELD_ON")?),
-                file.on,
+                with_line(&source, file.on),
                 "embedded".to_owned(),
             ),
             spread: choose(
                 ("--spread", options.spread.then_some(true)),
                 ("AFIELD_SPREAD", truth(environment, "AFIELD_SPREAD")?),
-                file.spread,
+                with_line(&source, file.spread),
                 false,
             ),
             portable: choose(
                 ("--portable", options.portable.then_some(true)),
                 ("AFIELD_PORTABLE", truth(environment, "AFIELD_PORTABLE")?),
-                file.portable,
+                with_line(&source, file.portable),
                 false,
             ),
             stay: choose(
                 ("", None),
                 ("AFIELD_STAY", names(environment, "AFIELD_STAY")?),
-                file.stay,
+                with_line(&source, file.stay),
                 Vec::new(),
             ),
             go: choose(
                 ("", None),
                 ("AFIELD_GO", names(environment, "AFIELD_GO")?),
-                file.go,
+                with_line(&source, file.go),
                 Vec::new(),
             ),
             verbose: choose(
                 ("--verbose", options.verbose.then_some(true)),
                 ("AFIELD_VERBOSE", truth(environment, "AFIELD_VERBOSE")?),
-                file.verbose,
+                with_line(&source, file.verbose),
                 false,
             ),
             log: log(choose(
                 ("--log", options.log.clone()),
                 ("AFIELD_LOG", text(environment, "AFIELD_LOG")?),
-                file.log,
+                with_line(&source, file.log),
                 "warn".to_owned(),
             ))?,
             runtime_dir: choose(
@@ -295,7 +297,7 @@ impl Settings {
                     "AFIELD_RUNTIME_DIR",
                     set("AFIELD_RUNTIME_DIR").map(|path| std::path::absolute(&path).unwrap_or(path.into())),
                 ),
-                file.runtime_dir,
+                with_line(&source, file.runtime_dir),
                 RuntimeDir::from_environment().path().to_owned(),
             ),
             idle_seconds_max: choose(
@@ -304,7 +306,7 @@ impl Settings {
                     "AFIELD_AGENT_IDLE_SECONDS_MAX",
                     number(environment, "AFIELD_AGENT_IDLE_SECONDS_MAX")?,
                 ),
-                file.idle_seconds_max,
+                with_line(&source, file.agent.idle_seconds_max),
                 600,
             ),
             readers: readers(choose(
@@ -313,7 +315,7 @@ impl Settings {
                     "AFIELD_AGENT_READERS",
                     number(environment, "AFIELD_AGENT_READERS")?,
                 ),
-                file.readers,
+                with_line(&source, file.agent.readers),
                 4,
             ))?,
             grace_seconds: grace(choose(
@@ -322,13 +324,13 @@ impl Settings {
                     "AFIELD_LINK_GRACE_SECONDS",
                     number(environment, "AFIELD_LINK_GRACE_SECONDS")?,
                 ),
-                file.grace_seconds,
+                with_line(&source, file.link.grace_seconds),
                 GRACE_SECONDS_DEFAULT,
             ))?,
             cache: choose(
                 ("", None),
                 ("AFIELD_FILES_CACHE", truth(environment, "AFIELD_FILES_CACHE")?),
-                file.cache,
+                with_line(&source, file.files.cache),
                 CACHE_DEFAULT,
             ),
             ahead_answers_max: choose(
@@ -337,7 +339,7 @@ impl Settings {
                     "AFIELD_FILES_AHEAD_ANSWERS_MAX",
                     number(environment, "AFIELD_FILES_AHEAD_ANSWERS_MAX")?,
                 ),
-                file.ahead_answers_max,
+                with_line(&source, file.files.ahead_answers_max),
                 AHEAD_ANSWERS_MAX_DEFAULT,
             ),
             ahead_bytes_max: choose(
@@ -346,7 +348,7 @@ impl Settings {
                     "AFIELD_FILES_AHEAD_BYTES_MAX",
                     number(environment, "AFIELD_FILES_AHEAD_BYTES_MAX")?,
                 ),
-                file.ahead_bytes_max,
+                with_line(&source, file.files.ahead_bytes_max),
                 AHEAD_BYTES_MAX_DEFAULT,
             ),
             asked: choose(
@@ -355,7 +357,7 @@ impl Settings {
                     "AFIELD_FILES_ASKED",
                     set("AFIELD_FILES_ASKED").map(|path| std::path::absolute(&path).unwrap_or(path.into())),
                 ),
-                file.asked,
+                with_line(&source, file.files.asked),
                 folder_in(environment, "XDG_CACHE_HOME", ".cache", "/var/cache").join("asked"),
             ),
             contents_bytes_max: choose(
@@ -364,7 +366,7 @@ impl Settings {
                     "AFIELD_CONTENTS_BYTES_MAX",
                     number(environment, "AFIELD_CONTENTS_BYTES_MAX")?,
                 ),
-                file.contents_bytes_max,
+                with_line(&source, file.contents.bytes_max),
                 CONTENTS_BYTES,
             ),
             contents_directory: choose(
@@ -374,7 +376,7 @@ impl Settings {
                     set("AFIELD_CONTENTS_DIRECTORY")
                         .map(|path| std::path::absolute(&path).unwrap_or(path.into())),
                 ),
-                file.contents_directory,
+                with_line(&source, file.contents.directory),
                 folder_in(environment, "XDG_CACHE_HOME", ".cache", "/var/cache").join("contents"),
             ),
             nodes: file.nodes,
