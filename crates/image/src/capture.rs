@@ -519,7 +519,7 @@ fn look_at_threads(
         let frame = image
             .threads
             .last()
-            .and_then(|thread| arch::signal_state_bytes(tid, thread, &image.dispositions));
+            .and_then(|thread| arch::signal_frame(tid, thread, &image.dispositions));
         image.signal_frames.extend(frame);
     }
     Ok(())

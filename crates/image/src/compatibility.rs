@@ -42,7 +42,7 @@ impl Image {
             && self
                 .signal_frames
                 .iter()
-                .any(|&bytes| bytes != target.signal_state_bytes)
+                .any(|frame| frame.state_bytes != target.signal_state_bytes)
         {
             return Err(CpuMismatch::SignalFrame);
         }

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::arch::{ExtendedState, Registers};
+use crate::arch::{ExtendedState, Registers, SignalFrame};
 use crate::credentials::{Credentials, Ids};
 use crate::error::Error;
 use crate::maps::{Content, MappedFile, Mapping};
@@ -50,8 +50,8 @@ pub struct ThreadId {
 pub struct Image {
     /// The machine on which the program was executed.
     pub origin: Origin,
-    /// The size of the saved register state of each signal handler that is running.
-    pub signal_frames: Vec<u32>,
+    /// The frames of the signal handlers that are running.
+    pub signal_frames: Vec<SignalFrame>,
     /// Its address space, ascending.
     pub mappings: Vec<Mapping>,
     /// The files that are mapped, each once, and its program.

@@ -32,8 +32,8 @@ pub struct Origin {
     pub hidden: Features,
     /// The address of the origin page, if the process has one.
     pub(crate) page: Option<u64>,
-    /// The copy of the previous kernel's vDSO, unless that is the one above the origin page.
-    pub(crate) retired_vdso: Option<Span>,
+    /// Copies of the vDSOs of later kernels, into which a thread may still return.
+    pub(crate) retired_vdsos: [Option<Span>; 4],
     /// The register components that the process was permitted to use on any of these machines.
     pub(crate) permitted_components: u64,
 }
@@ -72,16 +72,24 @@ pub(crate) fn vdso_entry(auxiliary: &mut [u8]) -> Option<&mut [u8; 8]> {
         .last_chunk_mut()
 }
 
-/// Removes the copy of the previous kernel's vDSO from a captured image, so that copies do not accumulate.
+/// Removes unused copies of earlier vDSOs from a captured image, so that they do not accumulate.
 pub(crate) fn drop_retired_vdso(image: &mut Image) {
-    let Some(copy) = image.origin.retired_vdso.take() else {
-        return;
-    };
-    let mut addresses = image
+    let current = image
         .threads
         .iter()
         .map(|thread| thread.registers.instruction_pointer());
-    if image.signal_frames.is_empty() && !addresses.any(|address| (copy.start..copy.end).contains(&address)) {
+    let addresses = current.chain(image.signal_frames.iter().map(|frame| frame.interrupted_at));
+    let is_unused = |copy: &mut Span| {
+        !addresses
+            .clone()
+            .any(|address| (copy.start..copy.end).contains(&address))
+    };
+    for copy in image
+        .origin
+        .retired_vdsos
+        .iter_mut()
+        .filter_map(|slot| slot.take_if(is_unused))
+    {
         image.mappings.retain(|mapping| mapping.span != copy);
     }
 }

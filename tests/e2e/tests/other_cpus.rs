@@ -47,7 +47,9 @@ fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, e
 
 #[test]
 fn moves_between_kernel_builds_can_be_repeated() {
-    let script = "start; for round in 1 2 3; do for to in node embedded home; do ask vdso > /dev/null; move $to; done; ask maps; done | uniq | wc -l; stop";
+    // At most three copies remain: the first vDSO, the previous one, and one that the handler returns into.
+    let script = "start; before=$(ask maps); for to in $(yes node embedded home | head -3); do ask vdso > /dev/null; move $to; done
+        after=$(ask maps); echo $((${after#maps} - ${before#maps} <= 3)); stop";
     check(("", ""), script, &["1", "status 0"]);
 }
 

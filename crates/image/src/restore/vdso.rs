@@ -63,7 +63,10 @@ impl Restore {
         if let Some((area, address)) = self.layout.foreign {
             let mut code = self.image.vdso.clone();
             if origin.page.is_some() {
-                origin.retired_vdso = Some(area);
+                // Without a free slot the copy stays for good.
+                if let Some(slot) = origin.retired_vdsos.iter_mut().find(|slot| slot.is_none()) {
+                    *slot = Some(area);
+                }
             } else {
                 redirect(&mut code)
                     .filter(|()| area.start < address)

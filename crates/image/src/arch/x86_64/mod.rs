@@ -8,7 +8,7 @@ mod stub;
 
 pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
-pub use signal_frame::signal_state_bytes;
+pub use signal_frame::{SignalFrame, signal_frame};
 pub use state::{ExtendedState, query_permitted_components, request_components};
 pub use stub::{Call, RECORD_BYTES, STUB, STUB_END, records};
 

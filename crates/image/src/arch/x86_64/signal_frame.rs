@@ -9,6 +9,7 @@ use crate::sys::memory::{self, Span};
 /// How far above the stack pointer to search.
 const SEARCH_BYTES: u64 = 32 << 10;
 /// Offsets in `struct rt_sigframe`, which starts with the handler's return address.
+const INSTRUCTION_POINTER: usize = 176;
 const STATE_POINTER: usize = 232;
 const SIGNAL_MASK: usize = 304;
 /// Offsets of `magic1` and `xstate_size` in the saved register state.
@@ -17,8 +18,17 @@ const STATE_BYTES: usize = 480;
 /// `FP_XSTATE_MAGIC1`
 const MAGIC_VALUE: u32 = 0x4650_5853;
 
-/// The size of the register state in the thread's innermost signal frame, if it is in a handler.
-pub fn signal_state_bytes(tid: i32, thread: &Thread, handlers: &[Disposition]) -> Option<u32> {
+/// The frame of a signal handler that is running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct SignalFrame {
+    /// Size of the saved register state.
+    pub(crate) state_bytes: u32,
+    /// Address at which the thread resumes after the handler.
+    pub(crate) interrupted_at: u64,
+}
+
+/// The thread's innermost signal frame, if it is in a handler.
+pub fn signal_frame(tid: i32, thread: &Thread, handlers: &[Disposition]) -> Option<SignalFrame> {
     if thread.blocked == 0 {
         return None;
     }
@@ -45,6 +55,9 @@ pub fn signal_state_bytes(tid: i32, thread: &Thread, handlers: &[Disposition]) -
                 && (mask | handler.mask | signal) & !unblockable == thread.blocked
         };
         let is_frame = word(state + MAGIC)? as u32 == MAGIC_VALUE && handlers.iter().any(is_running);
-        is_frame.then_some(word(state + STATE_BYTES)? as u32)
+        is_frame.then_some(SignalFrame {
+            state_bytes: word(state + STATE_BYTES)? as u32,
+            interrupted_at: word(frame + INSTRUCTION_POINTER)?,
+        })
     })
 }
