@@ -73,7 +73,10 @@ impl Held {
         let image = capture(&self.threads, &self.sleepers)?;
         // The capability does not count in a node's sandbox, so later allocations would fail there.
         if image.future_locks != 0 && privileges.has(CapabilitySet::IPC_LOCK) {
-            return Err(Refusal::state(memory_rows::LOCKS_BEYOND_LIMIT, "`MCL_FUTURE`"));
+            return Err(Refusal::state(
+                memory_rows::LOCKS_BEYOND_LIMIT,
+                "`MCL_FUTURE` with `CAP_IPC_LOCK`",
+            ));
         }
         let checked = self.check_by_injection(leader);
         for (id, thread) in self.threads.iter().zip(&image.threads) {

@@ -137,21 +137,25 @@ fn call_by_code(tid: i32, registers: &Registers) -> Option<i64> {
     arch::number_of_call(&code)
 }
 
-/// For how long a call was to wait; none if its arguments say until when.
-fn duration_ns(tid: i32, call: i64, arguments: &[u64; 6]) -> Option<u64> {
+/// How much longer a call has to wait; `None` if its arguments give a deadline.
+fn remaining_ns(tid: i32, call: i64, arguments: &[u64; 6], slept_ns: u64) -> Option<u64> {
     const COMMAND: u64 = 0x7f;
     let time = |address: u64| {
         let mut time = [0u64; 2];
         memory::read(tid, address, time.as_mut_bytes()).ok()?;
         Some(time[0].saturating_mul(NS_PER_SECOND).saturating_add(time[1]))
     };
-    match call {
+    let duration = match call {
+        // The kernel has stored the exact remainder, often over the duration.
+        libc::SYS_nanosleep if arguments[1] != 0 => return time(arguments[1]),
+        libc::SYS_clock_nanosleep if arguments[3] != 0 => return time(arguments[3]),
         libc::SYS_nanosleep => time(arguments[0]),
         libc::SYS_clock_nanosleep => time(arguments[2]),
         libc::SYS_futex if arguments[1] & COMMAND == libc::FUTEX_WAIT as u64 => time(arguments[3]),
         libc::SYS_poll => Some(u64::from(arguments[2] as u32) * 1_000_000),
         _ => None,
-    }
+    };
+    Some(duration?.saturating_sub(slept_ns))
 }
 
 /// Finds out in which wait a stopped thread is that the kernel would continue.
@@ -171,10 +175,10 @@ pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u6
         true => call_by_code(tid, registers)?,
         false => call,
     };
-    let left = duration_ns(tid, call, &registers.arguments()).unwrap_or_default();
+    let left = remaining_ns(tid, call, &registers.arguments(), slept_ns).unwrap_or_default();
     let wait = Wait {
         call,
-        deadline_ns: now_ns.saturating_add(left).saturating_sub(slept_ns),
+        deadline_ns: now_ns.saturating_add(left),
     };
     record(tid, registers, &wait);
     Some(wait)

@@ -7,6 +7,7 @@ use afield_image::{Image, Restore, Signal, Sleepers, ThreadId};
 use tracing::debug;
 
 use super::limits::is_free;
+use super::quiesce::has_ended;
 use super::{Resume, Thread, Tracer, siginfo};
 use crate::sys::ptrace;
 use afield_guests::read_inner;
@@ -37,6 +38,24 @@ pub(super) enum Journey {
 }
 
 impl Tracer {
+    /// Refuses a guest, which may be running, for state with which waiting for its threads would be futile.
+    pub fn check_movable(&self, pid: u32) -> Result<(), String> {
+        let threads = || self.threads.iter().filter(|(_, thread)| thread.pid == pid);
+        if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {
+            return Err(rows::EXITED_MAIN_THREAD.refusal(""));
+        }
+        if threads().any(|(_, thread)| thread.attached.is_some()) {
+            return Err(rows::TRACER.refusal(""));
+        }
+        let own = self.processes.get(&pid).map_or(0, super::Process::own_filters);
+        // The count of filters is in flux while the tracer installs one.
+        let is_settled = threads().all(|(_, thread)| !thread.makes_call() && thread.installs.is_none());
+        match is_settled && threads().any(|(&tid, _)| !is_free(tid, own) && !has_ended(tid)) {
+            true => Err(rows::SECCOMP.refusal("")),
+            false => Ok(()),
+        }
+    }
+
     /// Looks at a guest whose threads are all stopped on their way back to their program. From then on it is.
     pub fn capture(&mut self, pid: u32, sleepers: &Sleepers) -> Result<Image, NotStill> {
         let never = |why: &str| Err(NotStill::Never(why.to_owned()));
@@ -47,17 +66,7 @@ impl Tracer {
         let (Some(threads), Some(process)) = (threads, self.processes.get(&pid)) else {
             return never("it has ended");
         };
-        if threads.len() > 1 && threads.first().copied().is_some_and(super::quiesce::has_ended) {
-            return never(&rows::EXITED_MAIN_THREAD.refusal(""));
-        }
-        let is_attached = |tid: &i32| {
-            self.threads
-                .get(tid)
-                .is_some_and(|thread| thread.attached.is_some())
-        };
-        if threads.iter().any(is_attached) {
-            return never(&rows::TRACER.refusal(""));
-        }
+        self.check_movable(pid).map_err(NotStill::Never)?;
         let own = process.own_filters();
         let mut ids = Vec::with_capacity(threads.len());
         for outer in threads {

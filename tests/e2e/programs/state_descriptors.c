@@ -643,3 +643,18 @@ PROBE(UNKNOWN__message_queue) {
     move_here();
     CALL(mq_send(queue, "x", 1, 0));
 }
+
+// As two SQLite connections in one process have it.
+PROBE(RECORD_LOCK__opened_twice) {
+    write_file("file", "abcdef");
+    int first = MUST(open("file", O_RDWR)), hole = MUST(dup(0)), second = MUST(open("file", O_RDWR)), copy = MUST(dup(second));
+    struct flock lock = {.l_type = F_WRLCK};
+    close(hole);
+    MUST(fcntl(first, F_SETLK, &lock));
+    MUST(lseek(second, 2, SEEK_SET));
+    move_here();
+    print_rest("first", first);
+    print_rest("second", second);
+    print_rest("copy", copy);
+    wait_for("rival", CHILD(CALL(fcntl(open("file", O_RDWR), F_SETLK, &lock))));
+}

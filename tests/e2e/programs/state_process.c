@@ -163,6 +163,23 @@ static void named_thread(void) {
 
 PROBE(THREADS) { move_with_thread(named_thread); }
 
+// Holds locks that record its id, one kind after the other, while the move begins.
+static void locking_thread(void) {
+    static pthread_mutex_t mutex = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP;
+    static pthread_rwlock_t rwlock = PTHREAD_RWLOCK_INITIALIZER;
+    pthread_mutex_lock(&mutex);
+    pthread_barrier_wait(&barrier);
+    usleep(400000);
+    pthread_rwlock_wrlock(&rwlock);
+    int unlocked = pthread_mutex_unlock(&mutex);
+    usleep(400000);
+    pthread_rwlock_unlock(&rwlock);
+    pthread_barrier_wait(&barrier);
+    printf("%d %d\n", unlocked, pthread_rwlock_trywrlock(&rwlock));
+}
+
+PROBE(THREADS__holding_locks) { move_with_thread(locking_thread); }
+
 static void *outlive(void *main_thread) {
     pthread_join((pthread_t)main_thread, NULL);
     move_here();
@@ -313,6 +330,31 @@ PROBE(CLOCKS) {
     HOLDS(now_ns(CLOCK_MONOTONIC) >= monotonic && now_ns(CLOCK_BOOTTIME) >= boot);
 }
 
+static void *timed_sleep(void *unused) {
+    long start = now_ns(CLOCK_MONOTONIC);
+    // Passes one structure for both the duration and the remainder.
+    CALL(sleep(1));
+    HOLDS(now_ns(CLOCK_MONOTONIC) - start >= 1000000000);
+    return NULL;
+}
+
+PROBE(SLEEP) {
+    pthread_t thread;
+    pthread_create(&thread, NULL, timed_sleep, NULL);
+    usleep(400000);
+    move_here();
+    pthread_join(thread, NULL);
+}
+
+PROBE(AFFINITY) {
+    cpu_set_t set = {0};
+    CPU_SET(sched_getcpu(), &set);
+    MUST(sched_setaffinity(0, sizeof set, &set));
+    move_here();
+    MUST(sched_getaffinity(0, sizeof set, &set));
+    CALL(CPU_COUNT(&set));
+}
+
 static void set_capabilities(uint32_t effective, uint32_t permitted, uint32_t inheritable) {
     struct __user_cap_data_struct data[2] = {{effective, permitted, inheritable}};
     MUST(syscall(SYS_capset, &(struct __user_cap_header_struct){_LINUX_CAPABILITY_VERSION_3}, data));
@@ -453,6 +495,16 @@ PROBE(SECCOMP) {
     CALL(prctl(PR_GET_SECCOMP));
 }
 
+// A shared pipe would first be transferred to home, by calls that the filter might deny.
+PROBE(SECCOMP__shared_pipe) {
+    struct gate gate = gate_new();
+    pid_t child = CHILD(gate_wait(&gate));
+    install_filter();
+    move_here();
+    gate_open(&gate);
+    wait_for("child", child);
+}
+
 PROBE(SECCOMP__thread) { move_with_thread(filtered_thread); }
 
 PROBE(USER_DISPATCH) {
@@ -491,14 +543,20 @@ ROOT_PROBE(UTS_NAMESPACE) {
     puts(name);
 }
 
+static int trace_parent(void *unused) {
+    pid_t parent = getppid();
+    MUST(ptrace(PTRACE_ATTACH, parent, 0, 0));
+    MUST(waitpid(parent, NULL, __WALL));
+    move_process(parent);
+    CALL(ptrace(PTRACE_DETACH, parent, 0, 0));
+    return 0;
+}
+
+// As LeakSanitizer does it. Any other tracer brings a guest home.
 PROBE(TRACER) {
-    pid_t child = CHILD(sleep_forever(NULL));
-    MUST(ptrace(PTRACE_ATTACH, child, 0, 0));
-    MUST(waitpid(child, NULL, __WALL));
-    move_process(child);
-    CALL(ptrace(PTRACE_DETACH, child, 0, 0));
-    kill(child, SIGKILL);
-    wait_for("child", child);
+    static char stack[1 << 16];
+    prctl(PR_SET_PTRACER, PR_SET_PTRACER_ANY);
+    wait_for("tracer", MUST(clone(trace_parent, stack + sizeof stack, CLONE_VM | SIGCHLD, NULL)));
 }
 
 PROBE(DENY_WRITE_EXECUTE) {

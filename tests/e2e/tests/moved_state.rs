@@ -64,6 +64,33 @@ fn a_stopped_pipeline_moves_piece_by_piece() {
     check("stopped_pipeline", &script(text));
 }
 
+/// An interactive shell whose job reads the terminal.
+const JOB_CONTROL: &str = r#"
+log_user 0; set timeout 60
+spawn bash --norc -i
+expect_after timeout { puts "no answer"; exit 1 }
+send "sh -c 'echo \$\$ > pid; exec sed s/^/got-/'\r"
+while {![file exists pid]} { after 20 }
+foreach place {node2 first home} {
+    send "$place\r"; expect got-$place
+    send "\032"; expect Stopped
+    puts [exec bash -c "go \$(cat pid) \${$place:-$place}"]
+    send "jobs\r"; expect -re {Stopped.*\n}
+    send "fg\r"; expect -re {sed.*\n}
+}
+send "end\r"; expect got-end
+send "\004"; expect -re {[$#] $}
+send "exit\r"; expect eof; puts [lindex [wait] 3]
+"#;
+
+#[test]
+fn ctrl_z_move_fg() {
+    let case = script("export AF far first=$far; export -f go; expect session; rm pid")
+        .setup(&format!("cat > session <<'END'\n{JOB_CONTROL}\nEND\n"))
+        .tools(&["expect"]);
+    check("ctrl_z", &case);
+}
+
 /// The process goes home to dump core, with the signal pending.
 #[test]
 fn sigtrap_ends_a_process() {

@@ -22,6 +22,8 @@ rows! {
     MANY_PENDING_SIGNALS: REFUSED, "more than 1024 signals in one queue", "";
     TIMERS: CARRIED, "interval timers and POSIX timers", "overrun counts start again";
     THREAD_CPU_TIMER: REFUSED, "several threads and a `CLOCK_THREAD_CPUTIME_ID` timer without `SIGEV_THREAD_ID`", "";
+    SLEEP: CARRIED, "a thread in a timed wait", "the wait may end later, but never earlier";
+    AFFINITY: CARRIED, "a CPU affinity", "as a number of CPUs";
     CLOCKS: CARRIED, "read `CLOCK_MONOTONIC` or `CLOCK_BOOTTIME`", "they never go backwards";
 
     IDS: CARRIED, "real, effective, saved and file-system ids, and supplementary groups",

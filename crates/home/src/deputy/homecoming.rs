@@ -6,6 +6,7 @@
 //!
 //! There is no way back from that, so a child does it first, as a trial: what the kernel refuses to the child is a reason for the guest to stay where it is.
 
+use std::cmp::Ordering;
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
@@ -161,6 +162,9 @@ struct Prepared {
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
     /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
     pinned: Vec<Arc<OwnedFd>>,
+    /// Further descriptors of locked files, each with an `O_PATH` descriptor of its file. They are opened last and in
+    /// place, since moving or closing one would drop the locks.
+    late: Vec<(RawFd, Inherited, OwnedFd)>,
     program: CString,
     /// Above all numbers that the program, or what it has mapped, is to have.
     base: RawFd,
@@ -183,6 +187,7 @@ impl Prepared {
             program: CString::new(format!("/proc/self/fd/{}", first + luggage.program)).unwrap_or_default(),
             luggage,
             locked: Vec::new(),
+            late: Vec::new(),
             pinned,
             base,
         };
@@ -194,11 +199,16 @@ impl Prepared {
         let all = open.chain(mapped);
         for (number, object, what) in all.clone() {
             let number = number as RawFd;
-            if let Some(file) = prepared.find_locked(deputy, object, files, number < first as RawFd)? {
+            if let Some(file) = prepared.find_locked(deputy, object, files, number < first as RawFd) {
                 prepared.locked.push((number, file));
                 continue;
             }
             let failed = |errno: Errno| format!("{what} ({number}): {}", plain_error(errno.raw_os_error()));
+            if let Some(path) = prepared.locked_path(object, files) {
+                let path = rustix::io::fcntl_dupfd_cloexec(path, base).map_err(failed)?;
+                prepared.late.push((number, object.clone(), path));
+                continue;
+            }
             let file = match object {
                 Inherited::Same { number: other } => {
                     let found = prepared
@@ -241,6 +251,43 @@ impl Prepared {
         }
     }
 
+    /// The `O_PATH` descriptor of an object's file, if the process has record locks on that.
+    fn locked_path<'a>(&'a self, object: &Inherited, files: &'a [OwnedFd]) -> Option<&'a OwnedFd> {
+        match *object {
+            Inherited::Same { number } => {
+                let original = self.late.iter().find(|(other, ..)| *other == number as RawFd);
+                original.map(|(.., path)| path)
+            }
+            Inherited::File { node, .. } => files.get(node as usize).filter(|path| {
+                rustix::fs::fstat(path).is_ok_and(|status| self.luggage.locked.contains(&status.st_ino))
+            }),
+            _ => None,
+        }
+    }
+
+    fn open_late(&self) -> Result<(), Errno> {
+        let mut padding = Vec::new();
+        for (number, object, path) in &self.late {
+            // A new descriptor gets the lowest free number.
+            loop {
+                let next = rustix::io::fcntl_dupfd_cloexec(path, 0)?;
+                match next.as_raw_fd().cmp(number) {
+                    Ordering::Less => padding.push(next),
+                    Ordering::Equal => break,
+                    Ordering::Greater => return Err(Errno::BADF),
+                }
+            }
+            let file = match *object {
+                Inherited::File { flags, offset, .. } => reopen(path, flags, offset)?,
+                Inherited::Same { number } => rustix::io::dup(process::borrow(number as RawFd))?,
+                _ => return Err(Errno::INVAL),
+            };
+            process::keep(&file);
+            std::mem::forget(file);
+        }
+        Ok(())
+    }
+
     /// The descriptor that the deputy has of a file on which there are record locks. `is_open`: the program has it open, not only mapped.
     fn find_locked(
         &self,
@@ -248,9 +295,9 @@ impl Prepared {
         object: &Inherited,
         files: &[OwnedFd],
         is_open: bool,
-    ) -> Result<Option<Arc<OwnedFd>>, String> {
+    ) -> Option<Arc<OwnedFd>> {
         if self.luggage.locked.is_empty() {
-            return Ok(None);
+            return None;
         }
         let identity = |file: &OwnedFd| {
             let status = rustix::fs::fstat(file).ok()?;
@@ -263,21 +310,19 @@ impl Prepared {
             Inherited::Same { number } => {
                 let mut known = self.locked.iter();
                 let known = known.find(|(other, _)| *other == *number as RawFd);
-                Ok(known.map(|(_, file)| Arc::clone(file)))
+                known.map(|(_, file)| Arc::clone(file))
             }
             Inherited::Handle { handle, .. } => {
                 let object = lock(&deputy.handles).get(*handle);
-                Ok(object
+                object
                     .map(|object| object.file)
-                    .filter(|file| identity(file).is_some()))
+                    .filter(|file| identity(file).is_some())
             }
             Inherited::File {
                 node, flags, offset, ..
             } => {
                 let way = usize::try_from(*node).ok().and_then(|index| files.get(index));
-                let Some(wanted) = way.and_then(identity) else {
-                    return Ok(None);
-                };
+                let wanted = way.and_then(identity)?;
                 let access = flags & libc::O_ACCMODE as u32;
                 let fits = |has: u32| has == access || !is_open && has == libc::O_RDWR as u32;
                 let locks = lock(&deputy.locks);
@@ -294,17 +339,13 @@ impl Prepared {
                 let is_taken = |file: &Arc<OwnedFd>| {
                     is_open && self.locked.iter().any(|(_, other)| Arc::ptr_eq(other, file))
                 };
-                match known.filter(|file| !is_taken(file)) {
-                    Some(file) => {
-                        if is_open {
-                            let _ = rustix::fs::seek(&file, SeekFrom::Start((*offset).max(0) as u64));
-                        }
-                        Ok(Some(file))
-                    }
-                    None => Err("it has locked a file that it has open several times".to_owned()),
+                let file = known.filter(|file| !is_taken(file))?;
+                if is_open {
+                    let _ = rustix::fs::seek(&file, SeekFrom::Start((*offset).max(0) as u64));
                 }
+                Some(file)
             }
-            _ => Ok(None),
+            _ => None,
         }
     }
 
@@ -314,6 +355,7 @@ impl Prepared {
         let opened = self.opened.iter().map(|(_, file)| file);
         let mut keep: Vec<RawFd> = opened.chain(own).map(AsRawFd::as_raw_fd).collect();
         keep.extend(self.pinned.iter().map(AsRawFd::as_raw_fd));
+        keep.extend(self.late.iter().map(|(.., path)| path.as_raw_fd()));
         keep.sort_unstable();
         process::close_all_but(&keep);
         // The others close when the program is executed.
@@ -327,6 +369,9 @@ impl Prepared {
             if self.pinned.iter().all(|pinned| pinned.as_raw_fd() != *number) {
                 process::place(file, *number);
             }
+        }
+        if let Err(errno) = self.open_late() {
+            return errno.raw_os_error();
         }
         // The trial shares its open files with the deputy. It fills the new epoll instances for both, and changes nothing else.
         let is_trial = own.is_some();
@@ -374,21 +419,26 @@ fn access_of(file: &OwnedFd) -> u32 {
     flags & libc::O_ACCMODE as u32
 }
 
+/// Opens the file of an `O_PATH` descriptor.
+fn reopen(path: &OwnedFd, flags: u32, offset: i64) -> Result<OwnedFd, Errno> {
+    let way = format!("/proc/self/fd/{}", path.as_raw_fd());
+    let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
+    let how = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOCTTY;
+    let file = rustix::fs::open(way, how, Mode::empty())?;
+    making::set_hints(&file, flags);
+    if offset > 0 {
+        rustix::fs::seek(&file, SeekFrom::Start(offset as u64))?;
+    }
+    Ok(file)
+}
+
 fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
     match object {
         Inherited::File {
             node, flags, offset, ..
         } => {
             let way = usize::try_from(*node).ok().and_then(|index| files.get(index));
-            let way = format!("/proc/self/fd/{}", way.ok_or(Errno::BADF)?.as_raw_fd());
-            let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
-            let how = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOCTTY;
-            let file = rustix::fs::open(way, how, Mode::empty())?;
-            making::set_hints(&file, *flags);
-            if *offset > 0 {
-                rustix::fs::seek(&file, SeekFrom::Start(*offset as u64))?;
-            }
-            Ok(file)
+            reopen(way.ok_or(Errno::BADF)?, *flags, *offset)
         }
         // The agent has opened it for the group, and `number` is its place among `files`.
         Inherited::Borrowed { number, .. } => {

@@ -41,6 +41,7 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
     if find(doors, (pid, leader)) == Common::default() {
         return Ok(());
     }
+    doors.tracer.run(move |tracer| tracer.check_movable(pid))??;
     let waiting = have_wait(doors, pid)?;
     // It ran until now, and may have closed some of that.
     let common = find(doors, (pid, leader));
