@@ -25,6 +25,9 @@ const AUTHENTICATION_TIME_MAX: Duration = Duration::from_secs(30);
 /// Shortest time between two queries, which bounds the work that other users' messages can cause.
 const QUERY_PERIOD: Duration = Duration::from_millis(100);
 
+/// Number of times that a failing query is tried for one message.
+const QUERY_ATTEMPTS: usize = 3;
+
 /// Destination, object path and interface of a method call.
 type Target = [&'static str; 3];
 
@@ -36,7 +39,16 @@ const BUS: Target = [
 
 /// Blocks until logind announces a shutdown. Returns the delay lock, if it was granted.
 pub fn await_announcement() -> io::Result<Option<OwnedFd>> {
-    let mut bus = connect()?;
+    watch(connect()?, || {
+        logind::is_true(logind::MANAGER, "PreparingForShutdown")
+    })
+}
+
+/// Requests the lock, and calls `has_begun` after each message until it returns true.
+fn watch(
+    mut bus: UnixStream,
+    mut has_begun: impl FnMut() -> io::Result<bool>,
+) -> io::Result<Option<OwnedFd>> {
     let rule = "type='signal',sender='org.freedesktop.login1',member='PrepareForShutdown'";
     let lock = [
         "shutdown",
@@ -54,7 +66,8 @@ pub fn await_announcement() -> io::Result<Option<OwnedFd>> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         granted = granted.or(received.descriptor);
-        if logind::is_true(logind::MANAGER, "PreparingForShutdown")? {
+        // A query can time out on a node that is fully loaded, which is no reason to give up the lock.
+        if (0..QUERY_ATTEMPTS).find_map(|_| has_begun().ok()) == Some(true) {
             return Ok(granted);
         }
         std::thread::sleep(QUERY_PERIOD);
@@ -123,7 +136,38 @@ fn method_call(
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd;
+
     use super::*;
+    use crate::sys::sockets::send_with;
+
+    #[test]
+    fn the_lock_is_held_until_logind_confirms_a_shutdown() {
+        let (bus, mut logind) = UnixStream::pair().unwrap();
+        let (mut released, lock) = UnixStream::pair().unwrap();
+        released.set_nonblocking(true).unwrap();
+        send_with(&logind, b"granted", lock.as_fd()).unwrap();
+        drop(lock);
+        let timeouts = (0..=QUERY_ATTEMPTS).map(|_| Err(io::ErrorKind::TimedOut.into()));
+        let mut answers = timeouts.chain([Ok(false), Ok(true)]);
+        let granted = watch(bus, || {
+            logind.write_all(b"signal").unwrap();
+            answers.next().unwrap()
+        });
+        assert!(answers.next().is_none());
+        assert_eq!(
+            released.read(&mut [0]).unwrap_err().kind(),
+            io::ErrorKind::WouldBlock
+        );
+        assert!(granted.unwrap().is_some());
+    }
+
+    #[test]
+    fn a_lost_bus_is_no_shutdown() {
+        let (bus, logind) = UnixStream::pair().unwrap();
+        logind.shutdown(std::net::Shutdown::Write).unwrap();
+        assert!(watch(bus, || Ok(true)).is_err());
+    }
 
     #[test]
     fn calls_are_aligned() {
