@@ -26,6 +26,35 @@ use crate::sys::seccomp::{Answer, Notification};
 use crate::sys::{errno, memory};
 use afield_mount::facts::Concern;
 
+/// Describes a call that the guest is to repeat at home.
+pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments: [u64; 6]) -> CallHeader {
+    CallHeader {
+        pid: pid.into(),
+        tid: notification.tid.into(),
+        number: (notification.number as u32).into(),
+        buffers: 0.into(),
+        arguments: arguments.map(Into::into),
+        result: 0.into(),
+    }
+}
+
+impl crate::Doors {
+    /// Asks home to fetch the guest that waits in this call.
+    pub(super) fn request_homecoming(
+        &self,
+        call: Call,
+        header: &CallHeader,
+    ) -> Result<(), crate::forwarded::Unsent> {
+        self.begin(call, false, |id| {
+            let sent = self
+                .mount
+                .writer
+                .write_frame(Kind::Call, id, &[header.as_bytes()]);
+            sent.map_err(|_| libc::EIO)
+        })
+    }
+}
+
 impl Door {
     /// A notified call that home is asked about.
     pub(super) fn call(
@@ -276,14 +305,6 @@ impl Door {
         arguments: [u64; 6],
         then: Then,
     ) -> Result<Verdict, i32> {
-        let header = CallHeader {
-            pid: pid.into(),
-            tid: notification.tid.into(),
-            number: (notification.number as u32).into(),
-            buffers: 0.into(),
-            arguments: arguments.map(Into::into),
-            result: 0.into(),
-        };
         let call = self.call(
             notification,
             (tid, pid),
@@ -291,15 +312,10 @@ impl Door {
             Restart::Always,
             None,
         );
-        let send = |id| {
-            let sent = self
-                .doors
-                .mount
-                .writer
-                .write_frame(Kind::Call, id, &[header.as_bytes()]);
-            sent.map_err(|_| libc::EIO)
-        };
-        later(self.doors.begin(call, false, send))
+        later(
+            self.doors
+                .request_homecoming(call, &homecoming_header(notification, pid, arguments)),
+        )
     }
 
     /// A call on a descriptor that is not home's is the node's kernel's, but must not give an address to what home knows nothing of.

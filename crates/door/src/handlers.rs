@@ -191,6 +191,7 @@ impl Door {
             Handler::MessageQueue => self.notify_of_message(call)?,
             Handler::Offset => self.seek(notification, tid, pid)?,
             Handler::QueueAccess => self.access_queue(call)?,
+            Handler::Pipe => self.use_pipe_buffers(call)?,
             Handler::Readiness => self.watch_readiness(call)?,
             Handler::Segment => {
                 let go_on = || self.answer(notification.id, Answer::Continue);

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS};
+use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, nr};
 use afield_link::wire::HandleOp;
 
 use super::control::{self, SIOCGIFCONF};
 use super::descriptors::{has_room, look_up};
+use super::forward::homecoming_header;
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
 use crate::Doors;
@@ -63,6 +64,39 @@ impl Door {
             true => Err(libc::EINVAL),
             false => Ok(EXECUTE),
         }
+    }
+
+    /// `tee` and `vmsplice`, which only the kernel that has the pipe can execute.
+    pub(super) fn use_pipe_buffers(&mut self, call: &Notified) -> Result<Verdict, i32> {
+        let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
+        let Some(handle) = numbers
+            .iter()
+            .find_map(|&number| self.home_handle(call.tid, number as u32))
+        else {
+            return Ok(EXECUTE);
+        };
+        let header = homecoming_header(call.notification, call.pid, call.arguments);
+        let decide = move |doors: &Arc<Doors>, mut call: Call, reply: Reply| {
+            // Unless it is a pipe, the node's kernel gives the right error.
+            call.then = Then::Execute;
+            if reply.result < 0 {
+                return crate::calls::settle(doors, call, &Reply { result: 0, ..reply });
+            }
+            // This fails only when the session ends.
+            let _ = doors.request_homecoming(call, &header);
+        };
+        let (query, then) = (
+            (0, libc::F_GETPIPE_SZ as u64, 0),
+            (Then::Continue(Box::new(decide)), vec![]),
+        );
+        self.operate(
+            call.notification,
+            call.who(),
+            HandleOp::Control,
+            handle,
+            query,
+            then,
+        )
     }
 
     /// `mmap` of a file.

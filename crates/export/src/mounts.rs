@@ -73,6 +73,16 @@ impl<'a> Mount<'a> {
         SERVED_ELSEWHERE.iter().any(|name| self.kind.starts_with(name))
     }
 
+    fn as_point(&self, file_system: usize, device: u64) -> MountPoint {
+        MountPoint {
+            may_hang: self.may_hang(),
+            path: self.point.clone(),
+            file_system: file_system as u32,
+            device: rustix::fs::makedev((device >> 32) as u32, device as u32),
+            id: self.id,
+        }
+    }
+
     /// What lies beneath `point`, seen from the outside.
     pub fn hides(&self, point: &[u8]) -> bool {
         point
@@ -160,9 +170,14 @@ impl Told {
         before != self.systems
     }
 
-    /// Where file systems other than the root's begin.
-    pub fn points(&self) -> &[MountPoint] {
-        &self.systems.points
+    /// Where file systems other than the root's begin, followed by the root's mount.
+    pub fn points(&self) -> Vec<MountPoint> {
+        self.systems
+            .points
+            .iter()
+            .chain(&self.systems.root)
+            .cloned()
+            .collect()
     }
 
     /// What all mount points of home are called.
@@ -185,6 +200,7 @@ struct FileSystems {
     /// Device numbers, the root's first.
     devices: Vec<u64>,
     points: Vec<MountPoint>,
+    root: Option<MountPoint>,
     names: Names,
 }
 
@@ -238,6 +254,7 @@ impl FileSystems {
         let mut systems = Self {
             devices: device(root).into_iter().collect(),
             points: Vec::new(),
+            root: device(root).map(|device| root.as_point(0, device)),
             names: Names::new(),
         };
         for mount in &mounts {
@@ -264,12 +281,7 @@ impl FileSystems {
                 Some(known) => *known = *device,
                 None => systems.devices.push(*device),
             }
-            systems.points.push(MountPoint {
-                may_hang: mount.may_hang(),
-                path: mount.point.clone(),
-                file_system: number as u32,
-                device: rustix::fs::makedev((device >> 32) as u32, *device as u32),
-            });
+            systems.points.push(mount.as_point(number, *device));
         }
         if !is_whole {
             systems.points.push(MountPoint::left_out());

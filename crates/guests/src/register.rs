@@ -49,6 +49,8 @@ pub struct Process {
     pub title: u64,
     /// Node of home's tree that it executes; 0 if it is none.
     pub program: u64,
+    /// The device numbers that `stat` shows to it; `None` for this node's.
+    pub devices: Option<afield_link::wire::DeviceNumbers>,
     /// Home objects of which it may have several descriptors.
     pub duplicates: Duplicates,
     /// What home knows of its disposition of `SIGCHLD`.
@@ -375,6 +377,7 @@ impl Register {
                 injected: false,
                 title,
                 program: 0,
+                devices: None,
             },
         );
         self.threads.insert(leader, Thread::new(pid));
@@ -382,12 +385,16 @@ impl Register {
 
     /// A guest has forked: its child has the same program, descriptors and dispositions.
     pub fn inherit(&mut self, parent: u32, child: u32) {
-        let parents = self
-            .processes
-            .get(&parent)
-            .map(|parent| (parent.duplicates.clone(), parent.of_children, parent.program));
+        let parents = self.processes.get(&parent).map(|parent| {
+            (
+                parent.duplicates.clone(),
+                parent.of_children,
+                parent.program,
+                parent.devices.clone(),
+            )
+        });
         if let (Some(parents), Some(child)) = (parents, self.processes.get_mut(&child)) {
-            (child.duplicates, child.of_children, child.program) = parents;
+            (child.duplicates, child.of_children, child.program, child.devices) = parents;
         }
     }
 

@@ -69,7 +69,7 @@ pub struct Hello {
     /// Its incarnation: guests of earlier ones end.
     pub epoch: u64,
     /// Where home's file systems are mounted below the root: whatever contains a mount point comes before it. At most
-    /// [`MOUNT_POINTS_MAX`].
+    /// [`MOUNT_POINTS_MAX`], followed by the root's own mount.
     pub mounts: Vec<MountPoint>,
     /// What home can be asked to do.
     pub interfaces: Vec<Offer>,
@@ -84,6 +84,8 @@ pub struct MountPoint {
     pub file_system: u32,
     /// Its number at home (`st_dev`).
     pub device: u64,
+    /// Its id in home's `mountinfo`.
+    pub id: u32,
     /// Asking for anything there may take for ever: its server is elsewhere.
     pub may_hang: bool,
 }
@@ -95,6 +97,7 @@ impl MountPoint {
             path: Vec::new(),
             file_system: FILE_SYSTEMS_MAX as u32,
             device: 0,
+            id: 0,
             may_hang: false,
         }
     }
@@ -191,6 +194,9 @@ pub struct Descriptor {
     pub object: Inherited,
 }
 
+/// The device numbers that a process knows, where they are not home's: pairs of home's `st_dev` and the number to show.
+pub type DeviceNumbers = Vec<(u64, u64)>;
+
 /// Start a guest.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Spawn {
@@ -218,6 +224,8 @@ pub struct Spawn {
     pub ipc_owner: bool,
     /// The process has no children, and gets none of others that end.
     pub childless: bool,
+    /// `None` if it may see the node's own device numbers.
+    pub devices: Option<DeviceNumbers>,
     /// Inherited descriptors.
     pub descriptors: Vec<Descriptor>,
 }

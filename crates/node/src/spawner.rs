@@ -258,6 +258,9 @@ impl Spawner {
         let Some(process) = register.process_mut(spawn.pid) else {
             return;
         };
+        // Where each `stat` stops anyway, home's numbers cost nothing.
+        let stops = self.doors.mount.files.home.owners().is_some();
+        process.devices = spawn.devices.clone().or_else(|| stops.then(Vec::new));
         process.of_children.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
         let here = spawn.childless && process.of_children.keeps();
         self.doors.families.lock().begin(spawn.pid, spawn.ids[0], here);

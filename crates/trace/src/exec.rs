@@ -88,6 +88,8 @@ impl Tracer {
             process.executed = true;
             process.of_children.executed();
             process.program = program;
+            // The new program has not seen the numbers of a former node.
+            process.devices.iter_mut().for_each(Vec::clear);
         }
         let early = std::mem::take(&mut process.early_signals);
         match name_of(tid).zip(arguments) {

@@ -14,6 +14,7 @@ mod fork;
 mod groups;
 mod handle;
 mod hold;
+mod identities;
 mod limits;
 mod locks;
 mod moving;

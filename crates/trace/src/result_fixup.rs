@@ -44,6 +44,7 @@ mod statx {
     pub const MODIFY: usize = 112;
     pub const RDEV: usize = 128;
     pub const DEVICE: usize = 136;
+    pub const MOUNT: usize = 144;
 }
 
 fn word(bytes: &[u8], at: usize) -> u64 {
@@ -56,6 +57,21 @@ fn half(bytes: &[u8], at: usize) -> u32 {
     let mut half = [0; 4];
     half.copy_from_slice(&bytes[at..at + 4]);
     u32::from_ne_bytes(half)
+}
+
+fn device_in(status: &[u8], extended: bool) -> u64 {
+    match extended {
+        true => libc::makedev(half(status, statx::DEVICE), half(status, statx::DEVICE + 4)),
+        false => word(status, stat::DEVICE),
+    }
+}
+
+fn set_device(status: &mut [u8], extended: bool, device: u64) {
+    let parts = [libc::major(device), libc::minor(device)].map(u32::to_ne_bytes);
+    match extended {
+        true => status[statx::DEVICE..statx::DEVICE + 8].copy_from_slice(parts.as_flattened()),
+        false => status[stat::DEVICE..stat::DEVICE + 8].copy_from_slice(&device.to_ne_bytes()),
+    }
 }
 
 /// Where a call of the `stat` family puts its result, and whether it is a `struct statx`.
@@ -104,16 +120,37 @@ impl Tracer {
         }
         let mut shown = vec![0; if extended { STATX_BYTES } else { STAT_BYTES }];
         memory::read(tid, place, &mut shown)?;
+        let places = &self.mount.files.places;
+        if let Some(device) = places
+            .home_device(device_in(&shown, extended))
+            .and_then(|home| self.device_for(tid, home))
+        {
+            set_device(&mut shown, extended, device);
+        }
+        // The result begins with its mask.
+        if extended && registers.r10 as u32 & half(&shown, 0) & libc::STATX_MNT_ID != 0 {
+            let id = match correction {
+                Correction::Status(truth) => places.mount_of(word(&truth[..], stat::DEVICE)),
+                _ => self.home_mount(tid, word(&shown, statx::MOUNT)),
+            };
+            if let Some(id) = id {
+                shown[statx::MOUNT..statx::MOUNT + 8].copy_from_slice(&u64::from(id).to_ne_bytes());
+            }
+        }
         match correction {
             Correction::Status(truth) => {
-                let here = self.mount.files.places.device(word(&truth[..], stat::DEVICE));
-                show(&mut shown, extended, &truth[..], here);
+                let home = word(&truth[..], stat::DEVICE);
+                let here = places.device(home);
+                // By path, a file system that is not mounted here shows the number of the one around it.
+                let is_distinct = here.is_some() || word(&truth[..], stat::LINKS) == 0;
+                let device = self.device_for(tid, home).filter(|_| is_distinct).or(here);
+                show(&mut shown, extended, &truth[..], device);
             }
             Correction::Owners => {
                 let inode = word(&shown, if extended { statx::INODE } else { stat::INODE });
                 let Some((uid, gid)) = self.mount.files.home.owners().and_then(|owners| owners.of(inode))
                 else {
-                    return Ok(());
+                    return memory::write(tid, place, &shown);
                 };
                 let (uid_at, gid_at) = if extended {
                     (statx::UID, statx::GID)
@@ -177,12 +214,12 @@ fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
         true => here,
         false => Some(word(truth, stat::DEVICE)),
     };
+    let device = device.unwrap_or(device_in(shown, extended));
     if !extended {
-        let device = device.unwrap_or(word(shown, stat::DEVICE));
         shown.copy_from_slice(truth);
-        shown[stat::DEVICE..stat::DEVICE + 8].copy_from_slice(&device.to_ne_bytes());
-        return;
+        return set_device(shown, false, device);
     }
+    set_device(shown, true, device);
     let mut put32 = |at: usize, value: u32| shown[at..at + 4].copy_from_slice(&value.to_ne_bytes());
     put32(statx::BLOCK_BYTES, word(truth, stat::BLOCK_BYTES) as u32);
     put32(statx::LINKS, word(truth, stat::LINKS) as u32);
@@ -191,10 +228,6 @@ fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     let rdev = word(truth, stat::RDEV);
     put32(statx::RDEV, libc::major(rdev));
     put32(statx::RDEV + 4, libc::minor(rdev));
-    if let Some(device) = device {
-        put32(statx::DEVICE, libc::major(device));
-        put32(statx::DEVICE + 4, libc::minor(device));
-    }
     for (from, to) in [
         (stat::ACCESS, statx::ACCESS),
         (stat::CHANGE, statx::CHANGE),

@@ -147,7 +147,11 @@ struct Trial {
 /// Runs a probe and moves it along a route, or runs it natively.
 fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
     if matches!(route, Some(Route::NodeToNode | Route::NodeToHome)) {
-        let prefix = arena.afield(&["run", "--stay", "--on", &arena.node_address(), "--"]);
+        let mut prefix = arena.afield(&["run", "--stay", "--on", &arena.node_address()]);
+        if job.arguments[1].to_string_lossy().ends_with("__portable") {
+            prefix.arguments.push("--portable".into());
+        }
+        prefix.arguments.push("--".into());
         job.arguments.splice(..0, prefix.arguments);
     }
     let running = arena.start(&job);

@@ -34,6 +34,7 @@ fn spawn() -> Spawn {
         ids: [1000; 6],
         ipc_owner: false,
         childless: true,
+        devices: None,
         descriptors: vec![
             Descriptor {
                 number: 0,

@@ -30,6 +30,7 @@ fn hello() -> Hello {
         home: 77,
         epoch: 3,
         mounts: vec![MountPoint {
+            id: 7,
             path: b"/proc".to_vec(),
             file_system: 1,
             device: 22,

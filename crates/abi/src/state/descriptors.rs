@@ -27,7 +27,8 @@ rows! {
     THREAD_OWNER: REFUSED, "I/O signals directed at a secondary thread (`F_OWNER_TID`)", "";
     FOREIGN_OWNER: [Carried, Refused, Refused],
         "a pipe or socket pair that signals another process or a group", "";
-    PIPE: CARRIED, "a pipe or FIFO, with its contents and capacity", "";
+    PIPE: CARRIED, "a pipe or FIFO, with its contents and capacity",
+        "`tee` and `vmsplice` on a pipe that is shared bring the process home";
     REOPENED_PIPE: [Carried, Refused, Refused], "a pipe that was reopened through `/dev/fd`", "";
     SOCKET: CARRIED, "a socket", "";
     SOCKET_PAIR: CARRIED, "a socket pair, with its contents and options",
@@ -53,5 +54,6 @@ rows! {
     IO_URING: HOME_ONLY, "an `io_uring` instance",
         "nodes do not provide `io_uring`: start the program with `afield run`, or with the sysctl \
          `kernel.io_uring_disabled=2` set (`UV_USE_IO_URING=0` is enough for Node.js 20, but not for Node.js 22)";
+    KERNEL_OBJECT: HOME_ONLY, "a kernel object that nodes do not provide, such as a userfaultfd or a BPF map", "";
     UNKNOWN: REFUSED, "a descriptor of an unsupported type", "";
 }

@@ -41,6 +41,8 @@ const PRIVATE: &str = "on private sockets the node's";
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
 const MESSAGES: &str = "on home's sockets by the deputy, on private ones the node's";
 const OPTIONS: &str = "on private sockets the node's; options whose value has pointers fail with ENOPROTOOPT, but for packet filters";
+const TIMERS: &str = "on timers created on a node, the node's";
+const PIPES: &str = "on a pipe of home, the process continues at home";
 const DUPLICATES: &str = "noted, so that the last descriptor's closing is known";
 
 /// Why making a signal descriptor is an event.
@@ -66,8 +68,14 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::Splice)
         .interrupted(Restart)
         .note("what comes from a home object does not go through the node's cache"),
-    call(nr::TEE, Node).interrupted(Restart),
-    call(nr::VMSPLICE, Node).interrupted(Restart),
+    call(nr::TEE, Event(Notify))
+        .handler(Handler::Pipe)
+        .note(PIPES)
+        .interrupted(Restart),
+    call(nr::VMSPLICE, Event(Notify))
+        .handler(Handler::Pipe)
+        .note(PIPES)
+        .interrupted(Restart),
     call(nr::CLOSE, Node),
     call(nr::CLOSE_RANGE, Node),
     call(nr::DUP, Event(Notify))
@@ -181,8 +189,12 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SIGNALFD, Event(Trace)).note(SIGNALS),
     call(nr::SIGNALFD4, Event(Trace)).note(SIGNALS),
     call(nr::TIMERFD_CREATE, Node),
-    call(nr::TIMERFD_SETTIME, Node),
-    call(nr::TIMERFD_GETTIME, Node),
+    call(nr::TIMERFD_SETTIME, Home)
+        .shaped([Fd, Value, In(Fixed(32)), Out(Fixed(32))])
+        .note(TIMERS),
+    call(nr::TIMERFD_GETTIME, Home)
+        .shaped([Fd, Out(Fixed(32))])
+        .note(TIMERS),
     call(nr::IO_SETUP, Node),
     call(nr::IO_DESTROY, Node),
     call(nr::IO_SUBMIT, File),

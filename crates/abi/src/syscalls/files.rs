@@ -41,7 +41,15 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::LSTAT, File).handler(Handler::Status).owners(),
     call(nr::FSTAT, File).handler(Handler::Status).owners(),
     call(nr::NEWFSTATAT, File).handler(Handler::Status).owners(),
-    call(nr::STATX, File).handler(Handler::Status).owners(),
+    call(nr::STATX, File)
+        .handler(Handler::Status)
+        .owners()
+        .rules(&[rule(
+            3,
+            MaskSet(libc::STATX_MNT_ID),
+            Event(Notify),
+            "mask has STATX_MNT_ID",
+        )]),
     call(nr::CHOWN, File).handler(Handler::Owner).owners(),
     call(nr::LCHOWN, File).handler(Handler::Owner).owners(),
     call(nr::FCHOWN, File).handler(Handler::Owner).owners(),

@@ -89,6 +89,8 @@ pub enum Handler {
     Segment,
     /// `splice`, `sendfile`.
     Splice,
+    /// `tee`, `vmsplice`.
+    Pipe,
 
     /// `accept`, `accept4`.
     Accept,

@@ -74,9 +74,11 @@ pub(super) fn compare(node: &Cpu) -> CpuMatch {
 }
 
 /// Hides the node's extra features from a job that has asked for it.
-pub(super) fn make_portable(environment: &mut Vec<Vec<u8>>, node: &Cpu) {
+pub(super) fn make_portable(spawn: &mut afield_link::wire::Spawn, node: &Cpu) {
+    let environment = &mut spawn.environment;
     if environment.contains(&format!("{}={}", PORTABLE.0, PORTABLE.1).into_bytes()) {
         portable::hide(node.features - local_cpu().features, environment);
+        spawn.devices = Some(Vec::new());
     }
 }
 

@@ -45,6 +45,8 @@ pub(super) fn refusal(header: &CallHeader) -> Option<i32> {
         Class::Never(errno) if syscalls::is_for_home(header.number.get()) => Some(errno),
         // The node does itself what it can.
         _ if header.number.get() == nr::PTRACE => Some(libc::EPERM),
+        _ if header.number.get() == nr::TEE => Some(libc::EINVAL),
+        _ if header.number.get() == nr::VMSPLICE => Some(libc::EBADF),
         _ if LOCKING.contains(&header.number.get()) => Some(libc::EPERM),
         _ => None,
     }
@@ -92,7 +94,7 @@ fn is_dumped(limit: u64) -> bool {
 fn is_worth_it(pid: u32, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     match header.number.get() {
-        nr::PTRACE => true,
+        nr::PTRACE | nr::TEE | nr::VMSPLICE => true,
         nr::UNSHARE if header.arguments[0].get() & libc::CLONE_NEWUSER as u64 != 0 => true,
         number if LOCKING.contains(&number) => has(LOCKS),
         nr::SCHED_SETSCHEDULER => has(SCHEDULES) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,

@@ -5,6 +5,7 @@
 //! memory and threads take the place of the new ones, and the process runs on, traced by nobody.
 
 mod sharing;
+mod walks;
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -470,6 +471,7 @@ impl<'a> Homecoming<'a> {
         image
             .check_cpu(&afield_image::local_cpu(), false)
             .map_err(|mismatch| mismatch.to_string())?;
+        walks::refuse_walk(&guest.spawn, &image, precopy.iter().chain(&pieces))?;
         let mut luggage = Luggage {
             descriptors: guest.spawn.descriptors,
             mapped: guest.mapped,
@@ -652,6 +654,8 @@ impl<'a> Homecoming<'a> {
             return Err("its deputy has ended".to_owned());
         }
         // What the deputy has said to its guest until its end is pending now, before what has come for the process since.
+        // The channel must end there even if another process has a copy of its other end.
+        let _ = rustix::net::shutdown(self.deputy.channel(), rustix::net::Shutdown::Read);
         while let Heard::Nothing | Heard::Answer(_) = self.hear()? {}
         let news = lock(&self.deputy.status).news.take().unwrap_or_default();
         guest.image.pending.extend(news.signals().map(Signal));

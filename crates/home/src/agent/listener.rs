@@ -347,7 +347,7 @@ impl Agent {
                     returns: 0,
                     guardian,
                 });
-                super::cpu::make_portable(&mut request.spawn.environment, &session.welcome.cpu);
+                super::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
                 match session.start_job(job, request, directory, channel, incoming) {
                     Ok(()) => drop(sent.map(|sent| self.follow(&session, sent))),
                     Err(error) => session.end(&error),

@@ -405,7 +405,7 @@ pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
         .set_timeout(Some(WELCOME_TIME_MAX))
         .map_err(|error| strange(error.into()))?;
     let told = Told::new();
-    let hello = wire::encode(&hello(told.points().to_vec())).map_err(|error| strange(error.into()))?;
+    let hello = wire::encode(&hello(told.points())).map_err(|error| strange(error.into()))?;
     match writer.write_frame(Kind::Hello, 0, &[&hello]) {
         // It may have said why.
         Ok(()) | Err(LinkError::Unsendable) => {}

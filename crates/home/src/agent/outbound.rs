@@ -326,6 +326,7 @@ impl Drop for Process {
 
 impl Process {
     fn stop(pid: u32) -> Result<Self, String> {
+        open_files::refuse_rings(pid)?;
         let held = Held::stop(pid as i32).map_err(|refusal| refusal.to_string())?;
         Ok(Self {
             pid,
@@ -396,6 +397,7 @@ impl Process {
         shared.aliases.carry_removed_code(pid, &mut image)?;
         let carried = shared.descriptors(pid)?;
         let open = Open::of(pid, &carried.descriptors, &mut image)?;
+        open.refuse_renumbering(|device, inode| target.files.inode_shown(device, inode))?;
         let bytes_precopy = precopy.as_ref().map(|precopy| precopy.bytes);
         let pages = match precopy {
             Some(precopy) => precopy.tracking.finish(&mut image),
@@ -580,6 +582,7 @@ fn describe(
             ids,
             ipc_owner: Rights::of(pid).is_some_and(|rights| rights.owns_ipc()),
             childless: false,
+            devices: Some(Vec::new()),
             descriptors,
         },
         closed_on_execve: open.closed_on_execve.clone(),

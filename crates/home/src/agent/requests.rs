@@ -349,6 +349,11 @@ impl Session {
         }
         if !self.shared.is_empty() {
             if op == Some(HandleOp::Close) {
+                // Closing releases record locks, so the deputy needs a descriptor to close.
+                let has_locks = !lock(&deputy.status).lock_files.is_empty();
+                if has_locks {
+                    self.lend(&deputy, header.handle.get())?;
+                }
                 lock(&deputy.status).lent.remove(&header.handle.get());
             } else {
                 self.lend(&deputy, header.handle.get())?;

@@ -462,7 +462,7 @@ impl Session {
         if told.has_news() {
             self.files
                 .hear_of_mounts(told.told_apart(self.welcome.file_systems), told.names());
-            self.node.mounts(told.points().to_vec())?;
+            self.node.mounts(told.points())?;
         }
         Ok(())
     }

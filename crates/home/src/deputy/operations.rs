@@ -769,10 +769,13 @@ fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
         Ok(record) => record,
         Err(errno) => return Outcome::error(errno.raw_os_error()),
     };
-    let command = match (test, wait) {
-        (true, _) => libc::F_GETLK,
-        (false, true) => libc::F_SETLKW,
-        (false, false) => libc::F_SETLK,
+    let command = match (request.flags & locks::LOCK_DESCRIPTION != 0, test, wait) {
+        (false, true, _) => libc::F_GETLK,
+        (false, false, true) => libc::F_SETLKW,
+        (false, false, false) => libc::F_SETLK,
+        (true, true, _) => libc::F_OFD_GETLK,
+        (true, false, true) => libc::F_OFD_SETLKW,
+        (true, false, false) => libc::F_OFD_SETLK,
     };
     let result = worker.wait(|flag| object::record_lock(flag, operation.file(), command, &mut record));
     Outcome {

@@ -267,6 +267,7 @@ impl Snapshot {
             ids: self.ids,
             ipc_owner: Rights::of(std::process::id()).is_some_and(|rights| rights.owns_ipc()),
             childless: self.childless,
+            devices: None,
             descriptors: self.inventory.descriptors().to_vec(),
         }
     }

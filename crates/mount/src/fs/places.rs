@@ -5,11 +5,14 @@
 //! home's once more, by another connection.
 
 use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{Attributes, AttributesReply, Opcode, OpenReply, ROOT_NODE, RequestHeader};
-use afield_link::wire::MountPoint;
+use afield_link::wire::{DeviceNumbers, MountPoint};
 use afield_plain::Plain;
 use serde::{Deserialize, Serialize};
 
@@ -43,8 +46,8 @@ type Entry = (u64, Box<[u8]>);
 pub struct Places {
     /// By node.
     found: Mutex<HashMap<u64, Entry>>,
-    /// Numbers of home's file systems, and of their connections.
-    systems: Mutex<HashMap<u64, usize>>,
+    /// Home's mounts, the root's last.
+    points: Mutex<Vec<MountPoint>>,
     made: Mutex<Made>,
     /// It is what it should be.
     is_made: AtomicBool,
@@ -57,10 +60,7 @@ impl Places {
     pub fn begin(&self, points: &[MountPoint]) {
         self.is_made.store(false, Ordering::Relaxed);
         lock(&self.found).clear();
-        let systems = points
-            .iter()
-            .map(|point| (point.device, point.file_system as usize));
-        *lock(&self.systems) = systems.collect();
+        *lock(&self.points) = points.to_vec();
     }
 
     /// They have been made, if it is known how.
@@ -74,8 +74,9 @@ impl Places {
 
     /// Whether each of home's file systems has one of so many connections to itself, as far as home has said.
     pub fn are_apart(&self, connections: usize) -> bool {
-        let systems = lock(&self.systems);
-        systems.values().all(|connection| *connection < connections)
+        lock(&self.points)
+            .iter()
+            .all(|point| (point.file_system as usize) < connections)
     }
 
     /// True until the first mounts are made. Nobody is in the world yet but who makes them.
@@ -88,10 +89,43 @@ impl Places {
         lock(&self.made).mounts.contains(&number)
     }
 
-    /// The number here of a file system, other than the root's, by home's.
+    /// Pairs of home's device number and this node's, for the file systems that have their own connection.
+    pub fn device_numbers(&self) -> DeviceNumbers {
+        let (points, made) = (lock(&self.points), lock(&self.made));
+        let pair = |point: &MountPoint| Some((point.device, *made.devices.get(point.file_system as usize)?));
+        points.iter().filter_map(pair).collect()
+    }
+
+    /// Translates a device number of home into this node's.
     pub fn device(&self, home: u64) -> Option<u64> {
-        let connection = *lock(&self.systems).get(&home)?;
-        lock(&self.made).devices.get(connection).copied()
+        self.device_numbers()
+            .into_iter()
+            .find_map(|(of_home, here)| (of_home == home).then_some(here))
+    }
+
+    /// Translates a device number of this node into home's.
+    pub fn home_device(&self, device: u64) -> Option<u64> {
+        self.device_numbers()
+            .into_iter()
+            .find_map(|(home, here)| (here == device).then_some(home))
+    }
+
+    /// The id of the outermost mount of one of home's devices.
+    pub fn mount_of(&self, home: u64) -> Option<u32> {
+        let points = lock(&self.points);
+        let of_device = points.iter().filter(|point| point.device == home);
+        of_device
+            .min_by_key(|point| point.path.len())
+            .map(|point| point.id)
+    }
+
+    /// The id of home's mount that contains a path.
+    pub fn mount_at(&self, path: &Path) -> Option<u32> {
+        let points = lock(&self.points);
+        let around = points
+            .iter()
+            .filter(|point| path.starts_with(OsStr::from_bytes(&point.path)));
+        around.max_by_key(|point| point.path.len()).map(|point| point.id)
     }
 
     /// True for a process, by its number in the world, that makes the world's mounts.

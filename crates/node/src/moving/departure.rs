@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use afield_image::{Image, Pages, Sleepers, Tracking};
 use afield_link::frame::Kind;
 use afield_link::moving::{MovedGuest, PIECE_BYTES_MAX};
-use afield_link::wire::Spawn;
+use afield_link::wire::{DeviceNumbers, Spawn};
 use afield_rpc::Answer;
 use tracing::debug;
 
@@ -105,12 +105,13 @@ fn end(doors: &Doors, pid: u32) {
 }
 
 /// What the register knows of a guest that is moved.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct Registered {
     pub pid: u32,
     pub leader: i32,
     of_children: (bool, u32),
     death_signal: bool,
+    devices: DeviceNumbers,
 }
 
 impl Registered {
@@ -123,6 +124,10 @@ impl Registered {
             leader: process.leader,
             of_children: (process.of_children.ignored, process.of_children.flags),
             death_signal: process.death_signal,
+            devices: process
+                .devices
+                .clone()
+                .unwrap_or_else(|| doors.mount.files.places.device_numbers()),
         })
     }
 
@@ -144,6 +149,7 @@ impl Registered {
                 ids: [0; 6],
                 ipc_owner: credentials::owns_ipc(self.leader),
                 childless: false,
+                devices: Some(self.devices.clone()),
                 descriptors: open.descriptors,
             },
             closed_on_execve: open.closed_on_execve,

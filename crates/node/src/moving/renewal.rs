@@ -190,6 +190,9 @@ impl Precopy {
         if now.ids != then.ids {
             return changed("its ids");
         }
+        if now.devices != then.devices {
+            return changed("its program");
+        }
         if now.limits != then.limits {
             return changed("its limits");
         }

@@ -222,6 +222,7 @@ mod tests {
             file_system,
             may_hang,
             device: 0,
+            id: 0,
         };
         let points = [
             point("/dev", 1, false),

@@ -235,7 +235,8 @@ impl World {
         let guest = GuestCommand {
             spawn: spawn.clone(),
             seekable: seekable.to_vec(),
-            correct_owners: self.ids == Ids::Single,
+            // Device numbers are corrected at the same stop.
+            correct_owners: self.ids == Ids::Single || spawn.devices.is_some(),
         };
         self.command(&Command::Spawn(Box::new(guest)), channel)
     }

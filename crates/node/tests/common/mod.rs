@@ -127,6 +127,7 @@ pub fn spawn() -> Spawn {
         ids: [1000; 6],
         ipc_owner: false,
         childless: true,
+        devices: None,
         descriptors: vec![],
     }
 }

@@ -5,7 +5,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use afield_export::files::{Began, is_ample};
-use rustix::fs::{CWD, FileType, Mode, OFlags};
+use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use rustix::termios::{LocalModes, isatty, tcgetattr};
@@ -55,6 +55,10 @@ impl Output {
         let status = rustix::fs::fstat(&file).ok()?;
         let sort = match FileType::from_raw_mode(status.st_mode) {
             FileType::Fifo => Sort::Pipe,
+            // A seal can make any write to a memfd fail. Other files of tmpfs report only `F_SEAL_SEAL`.
+            FileType::RegularFile if fcntl_get_seals(&file).is_ok_and(|seals| seals != SealFlags::SEAL) => {
+                return None;
+            }
             FileType::RegularFile => Sort::File,
             FileType::CharacterDevice if isatty(&file) && !is_alias(status.st_rdev) => Sort::Terminal,
             _ => return None,

@@ -267,6 +267,7 @@ fn request(program: &str) -> RunRequest {
         blocked: 0,
         ipc_owner: false,
         childless: true,
+        devices: None,
         ids: [0; 6],
         descriptors: vec![Descriptor {
             number: 0,

@@ -463,6 +463,8 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
         }
         Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
             let request: LockRequest = read(body)?;
+            let mut marked = [header.as_bytes(), body].concat();
+            super::home::changes::mark_description_lock(tid, &mut marked);
             let operation = Operation {
                 argument: match opcode {
                     Opcode::GetLock => 0,
@@ -470,7 +472,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                     _ => 2,
                 },
                 size: size_of::<FileLock>(),
-                data: body,
+                data: &marked[size_of::<RequestHeader>()..],
                 ..Operation::new(HandleOp::Lock, request.handle)
             };
             let kind = What::Lock {

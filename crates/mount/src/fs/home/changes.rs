@@ -97,7 +97,7 @@ pub(super) fn cuts_for_reading(request: &Request<'_>) -> bool {
 }
 
 /// FUSE does not tell locks of open descriptions from those of processes; the call that waits for it does.
-pub(super) fn mark_description_lock(tid: i32, request: &mut [u8]) {
+pub(in crate::fs) fn mark_description_lock(tid: i32, request: &mut [u8]) {
     let commands = [libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
     let by_description = current_call(tid).is_some_and(|call| {
         call.number as i64 == libc::SYS_fcntl && commands.contains(&(call.arguments[1] as i32))

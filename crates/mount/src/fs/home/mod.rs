@@ -1,6 +1,6 @@
 //! Driver of home's tree: relays requests to home's file service and passes the replies on.
 
-mod changes;
+pub(super) mod changes;
 mod early_locks;
 mod forgets;
 mod locked_files;

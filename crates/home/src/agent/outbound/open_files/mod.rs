@@ -30,6 +30,7 @@ use crate::sys::stream::has_unread;
 use holders::Holders;
 
 const EPOLL: &[u8] = b"anon_inode:[eventpoll]";
+const IO_URING: &[u8] = b"anon_inode:[io_uring]";
 const SIGNALFD: &[u8] = b"anon_inode:[signalfd]";
 
 /// Anonymous inodes that work through the deputy.
@@ -89,6 +90,15 @@ struct Entry {
     link: Vec<u8>,
     info: Info,
     copy: OwnedFd,
+}
+
+/// Refuses a running process with an `io_uring` instance, whose kernel threads could not be stopped.
+pub(super) fn refuse_rings(pid: u32) -> Result<(), Refusal> {
+    let mut links = open_files::links(pid as i32).into_iter().flatten();
+    match links.find(|(_, link)| link == IO_URING) {
+        Some((number, link)) => Err(open_files::refuse(rows::IO_URING, number, &link)),
+        None => Ok(()),
+    }
 }
 
 impl Open {
@@ -167,6 +177,22 @@ impl Open {
             closed_on_execve,
         })
     }
+
+    /// Refuses a process that may be walking a tree whose inodes the target shows under other numbers.
+    pub(super) fn refuse_renumbering(&self, shown: impl Fn(u64, u64) -> u64) -> Result<(), String> {
+        let is_renumbered = |(_, copy): &&(RawFd, OwnedFd)| {
+            rustix::fs::fstat(copy).is_ok_and(|file| {
+                FileType::from_raw_mode(file.st_mode).is_dir()
+                    && shown(file.st_dev, file.st_ino) != file.st_ino
+            })
+        };
+        self.copies.iter().find(is_renumbered).map_or(Ok(()), |(number, _)| {
+            Err(format!(
+                "its open directory (descriptor {number}) would change its device and inode numbers: the node does not mount \
+                 that file system separately, which needs Linux 6.2 and a mount point at home"
+            ))
+        })
+    }
 }
 
 impl Entry {
@@ -228,8 +254,8 @@ impl Entry {
         let is_lease = |kind| !["POSIX", "FLOCK", "OFDLCK"].contains(&kind);
         let path = std::ffi::OsStr::from_bytes(&self.link).as_ref();
         Ok(match FileType::from_raw_mode(status.st_mode) {
-            _ if self.link == b"anon_inode:[io_uring]" => Some(rows::IO_URING),
-            _ if self.link.starts_with(b"anon_inode:") => Some(rows::UNKNOWN),
+            _ if self.link == IO_URING => Some(rows::IO_URING),
+            _ if self.link.starts_with(b"anon_inode:") => Some(rows::KERNEL_OBJECT),
             _ if self.info.locks().any(is_lease) => Some(rows::LEASE),
             FileType::Fifo | FileType::Socket => None,
             FileType::RegularFile => {

@@ -1,0 +1,40 @@
+//! Keeps a program from coming home while it walks a directory tree by a node's device numbers.
+//!
+//! Nothing translates `st_dev` for a native process. `find`, `du`, `rm` and `tar` keep a `struct stat` of each directory that they
+//! are in, and would take the directory for another one afterwards. A process that merely has a directory open may come home.
+
+use afield_abi::state::descriptors::DIRECTORY_WALK;
+use afield_image::Image;
+use afield_link::wire::{Inherited, Spawn};
+
+/// Refuses a guest whose memory holds a node's device number followed by the inode number of one of its open directories.
+pub(super) fn refuse_walk<'a>(
+    spawn: &Spawn,
+    image: &Image,
+    pieces: impl IntoIterator<Item = &'a Vec<u8>>,
+) -> Result<(), String> {
+    let devices = spawn.devices.as_deref().unwrap_or_default();
+    let directories = spawn
+        .descriptors
+        .iter()
+        .filter_map(|descriptor| match descriptor.object {
+            Inherited::File { inode, flags, .. } if flags & libc::O_DIRECTORY as u32 != 0 => {
+                Some((inode, descriptor.number))
+            }
+            _ => None,
+        });
+    let directories: Vec<(u64, u32)> = directories.collect();
+    if devices.is_empty() || directories.is_empty() {
+        return Ok(());
+    }
+    let recorded = afield_image::find_words(image, pieces, |[device, inode]| {
+        let (_, number) = directories.iter().find(|(open, _)| *open == inode)?;
+        devices
+            .iter()
+            .any(|&(_, shown)| shown == device)
+            .then_some(number)
+    });
+    recorded.map_or(Ok(()), |number| {
+        Err(DIRECTORY_WALK.refusal(format_args!("descriptor {number}")))
+    })
+}
