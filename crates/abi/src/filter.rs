@@ -37,7 +37,26 @@ pub struct FilterOptions {
     pub correct_owners: bool,
     /// There is a limit on the size of files: the calls that can exceed it stop in the tracer.
     pub limit_files: bool,
+    /// Whether [`IPC_CALLS`] are notified.
+    pub notify_ipc: bool,
 }
+
+/// The calls that reach a System V object or a POSIX message queue by its key, id or name.
+pub const IPC_CALLS: [u32; 13] = [
+    nr::SHMGET,
+    nr::SHMAT,
+    nr::SHMCTL,
+    nr::SEMGET,
+    nr::SEMOP,
+    nr::SEMTIMEDOP,
+    nr::SEMCTL,
+    nr::MSGGET,
+    nr::MSGSND,
+    nr::MSGRCV,
+    nr::MSGCTL,
+    nr::MQ_OPEN,
+    nr::MQ_UNLINK,
+];
 
 /// The calls that can exceed a limit on the size of files, of those that name the file by their first argument. `sendfile` is not among them: it comes out
 /// of the notify door, which goes before a stop.
@@ -63,6 +82,7 @@ impl FilterOptions {
         }
         match row(number) {
             Some(row) if row.owners && self.correct_owners => Class::Event(Door::Notify),
+            Some(_) if self.notify_ipc && IPC_CALLS.contains(&number) => Class::Event(Door::Notify),
             Some(_) if self.limit_files && FILE_WRITES.contains(&number) => Class::Event(Door::Trace),
             Some(row) => row.class(arguments),
             None => Class::Never(libc::ENOSYS),
@@ -84,7 +104,7 @@ impl FilterOptions {
             }
             return Leaf::Seek;
         }
-        if row.owners && self.correct_owners {
+        if row.owners && self.correct_owners || self.notify_ipc && IPC_CALLS.contains(&number) {
             return Leaf::Return(Action::Notify);
         }
         if self.limit_files && FILE_WRITES.contains(&number) {
@@ -364,16 +384,19 @@ mod tests {
                 seekable: vec![0, 1, 2, 255, 1 << 20],
                 correct_owners: true,
                 limit_files: false,
+                notify_ipc: false,
             },
             FilterOptions {
                 seekable: (0..SEEKABLE_MAX as u32).collect(),
                 correct_owners: false,
                 limit_files: true,
+                notify_ipc: true,
             },
             FilterOptions {
                 seekable: (0..4096).collect(),
                 correct_owners: true,
                 limit_files: true,
+                notify_ipc: true,
             },
         ]
     }

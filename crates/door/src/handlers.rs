@@ -44,6 +44,9 @@ pub(super) const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
 impl Door {
     /// Answers a call, or has it answered later.
     pub(super) fn handle(&mut self, call: &mut Notified) -> Result<Verdict, i32> {
+        if self.is_spread && afield_abi::filter::IPC_CALLS.contains(&call.number) {
+            return self.go_home(call.notification, call.who(), call.arguments, Then::Execute);
+        }
         let row = syscalls::row(call.number);
         let (class, handler) = row.map_or((Class::Never(libc::ENOSYS), Handler::Class), |row| {
             (row.class(&call.arguments), row.handler)

@@ -112,14 +112,16 @@ impl Door {
         }
         let is_writable = look_up(tid, number as u32)
             .is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
-        if !is_writable {
-            return Ok(EXECUTE);
+        if is_writable {
+            // One without offsets is none by now.
+            mapped::note(&self.doors.mount, call.pid, self.home_handle(tid, number as u32));
         }
-        // One without offsets is none by now.
-        mapped::note(&self.doors.mount, call.pid, self.home_handle(tid, number as u32));
+        if let Some(verdict) = self.map_at_home(call) {
+            return verdict;
+        }
         let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
         match self.home_handle(tid, number as u32) {
-            Some(handle) if writes => self.map_unless_sealed(call, handle),
+            Some(handle) if is_writable && writes => self.map_unless_sealed(call, handle),
             _ => Ok(EXECUTE),
         }
     }

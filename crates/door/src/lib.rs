@@ -32,6 +32,7 @@ mod paths;
 mod questions;
 pub mod queue_access;
 mod queues;
+mod rendezvous;
 pub mod segments;
 mod signal_checks;
 mod signals;

@@ -26,10 +26,11 @@ use crate::trace::Waiting;
 use afield_mount::session::start as start_thread;
 
 /// Serves the listener of a job on a thread of its own, until no process has its filter any more.
-pub fn start(doors: &Arc<Doors>, listener: Listener) -> io::Result<()> {
+pub fn start(doors: &Arc<Doors>, listener: Listener, is_spread: bool) -> io::Result<()> {
     let door = Door {
         doors: Arc::clone(doors),
         listener: Arc::new(listener),
+        is_spread,
         reported: HashSet::new(),
     };
     start_thread("notify", move || door.serve())
@@ -38,6 +39,8 @@ pub fn start(doors: &Arc<Doors>, listener: Listener) -> io::Result<()> {
 pub(super) struct Door {
     pub(super) doors: Arc<Doors>,
     pub(super) listener: Arc<Listener>,
+    /// The guests below this filter belong to a spread job.
+    pub(super) is_spread: bool,
     /// Calls that the user has been told of.
     reported: HashSet<u32>,
 }
@@ -102,10 +105,12 @@ impl Door {
     pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
         let (listener, notification) = (Arc::clone(&self.listener), *notification);
         let doors = Arc::clone(&self.doors);
+        let is_spread = self.is_spread;
         let again = Box::new(move |_: &Arc<_>| {
             let mut door = Self {
                 doors,
                 listener,
+                is_spread,
                 reported: HashSet::new(),
             };
             // Only who has been killed waits no longer.

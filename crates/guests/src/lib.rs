@@ -7,6 +7,7 @@
 //! * [`sys`]: their memory, signals and threads, and whatever else no library wraps.
 
 pub mod descriptors;
+pub mod pid_max;
 pub mod quota;
 mod register;
 pub mod status;

@@ -5,6 +5,14 @@ use std::io;
 
 use afield_link::control::ARGUMENTS_BYTES_MAX;
 
+/// All that a process has in memory, what it shares included.
+pub fn resident_bytes(pid: i32) -> u64 {
+    let pages = std::fs::read_to_string(format!("/proc/{pid}/statm"))
+        .ok()
+        .and_then(|text| text.split_whitespace().nth(1)?.parse::<u64>().ok());
+    pages.unwrap_or(0) * rustix::param::page_size() as u64
+}
+
 /// The arguments that a process shows.
 pub fn arguments_of(tid: i32) -> io::Result<Vec<u8>> {
     let mut arguments = std::fs::read(format!("/proc/{tid}/cmdline"))?;

@@ -333,6 +333,9 @@ fn ask(
     let intervals = answers.add(&[0u64, 1, 2], |&which, place| {
         Call::new(libc::SYS_getitimer, [which, place])
     });
+    let first_clock = answers.add(&[libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME], |&clock, place| {
+        Call::new(libc::SYS_clock_gettime, [clock as u64, place])
+    });
     let others = answers.add(&[(); 3], |(), _| Call::new(libc::SYS_brk, [0]));
     answers.calls[others + 1] = Call::new(libc::SYS_membarrier, [BARRIER_REGISTRATIONS, 0, 0]);
     answers.calls[others + 2] = Call::new(libc::SYS_prctl, [libc::PR_GET_DUMPABLE as u64]);
@@ -372,6 +375,11 @@ fn ask(
             seconds * US_PER_SECOND + microseconds,
             left_seconds * US_PER_SECOND + left_microseconds,
         );
+    }
+    let mut clocks = crate::Clocks::default();
+    for (index, clock) in clocks.0.iter_mut().enumerate() {
+        let [seconds, nanoseconds, ..] = answers.read(first_clock + index, "the time")?;
+        *clock = crate::clocks::nanoseconds(seconds as i64, nanoseconds as i64);
     }
     let mut memory = procfs::memory(leader.tid)?;
     memory.brk = answers.results[others] as u64;
@@ -416,6 +424,7 @@ fn ask(
         pending: pending(leader.tid, true)?,
         interval_timers,
         timers,
+        clocks,
         future_locks: future_locks(injector, &leader, scratch)?,
         keys: allocated_keys(injector, &leader)?,
         ids: Ids::read(injector, &leader, scratch.results)?,
@@ -514,6 +523,7 @@ fn look_at_threads(
             sequences: sequences.map(|area| (area.address, area.size, area.signature)),
             robust_list: ptrace::robust_list(tid).step("robust futexes")?,
             clear_tid,
+            cpus: crate::affinity::restriction(tid),
             wait: waits::wait_of(tid, &caller.registers, *slept_ns, now_ns),
         });
         let frame = image

@@ -72,6 +72,8 @@ pub struct Image {
     pub interval_timers: [(u64, u64); 3],
     /// Timers made by `timer_create`.
     pub timers: Vec<Timer>,
+    /// Its monotonic clocks when it was captured.
+    pub clocks: crate::Clocks,
     /// The flags of `mlockall` that apply to future mappings.
     pub future_locks: u32,
     /// The allocated protection keys, one bit each.
@@ -228,6 +230,8 @@ pub struct Thread {
     pub robust_list: (u64, u64),
     /// What is cleared when it ends (`set_tid_address`).
     pub clear_tid: u64,
+    /// The CPUs to which it is [restricted](crate::affinity::restriction).
+    pub cpus: Vec<u16>,
     /// It is in a wait that the kernel continues (`restart_syscall`) and has to be told of.
     pub wait: Option<Wait>,
 }
@@ -237,7 +241,7 @@ pub struct Thread {
 pub struct Wait {
     /// The call by which it began.
     pub call: i64,
-    /// When it ends, in nanoseconds of `CLOCK_MONOTONIC`, which is home's on all nodes.
+    /// When it ends, in nanoseconds of `CLOCK_MONOTONIC` as the process sees it.
     pub deadline_ns: u64,
 }
 

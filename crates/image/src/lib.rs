@@ -10,9 +10,11 @@
 //! * Home: [`Held`] stops a process that nobody traces, and [`replace()`] has it execute its deputy in place.
 //! * Target: [`Restore`] makes the process of one that has just executed a program and not begun to run it.
 
+pub mod affinity;
 mod arch;
 mod capture;
 mod checks;
+mod clocks;
 mod compatibility;
 mod credentials;
 mod error;
@@ -39,6 +41,7 @@ mod waits;
 
 pub use arch::{Call, ExtendedState, IllegalInstruction, Registers, local_cpu, local_cpu_model};
 pub use capture::{call_once, capture};
+pub use clocks::Clocks;
 pub use compatibility::CpuMismatch;
 pub use credentials::{Credentials, Privileges};
 pub use error::{Error, Refusal};

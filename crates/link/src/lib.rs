@@ -29,6 +29,7 @@
 
 pub mod byte_stream;
 pub mod carrier;
+pub mod cgroup;
 mod coalesce;
 pub mod contents;
 pub mod control;
@@ -46,6 +47,7 @@ pub mod post_op;
 pub mod preamble;
 pub mod prefetch;
 pub mod promotion;
+pub mod rendezvous;
 pub mod resume;
 pub mod secure;
 pub mod sharing;

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::cgroup::{Groups, Memory};
+
 /// CPU time of the CPUs that this process may use, since the machine was started.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuTimes {
@@ -68,8 +70,7 @@ impl Cpus {
     /// As it is now.
     pub fn now() -> Self {
         let all = sched_getaffinity(None).map_or(1.0, |set| f64::from(set.count().max(1)));
-        let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let quota = quota(&groups, |file| std::fs::read_to_string(file).ok());
+        let quota = Groups::of("self").cpus();
         Self {
             all,
             allowed: quota.map_or(all, |quota| quota.clamp(0.01, all)),
@@ -95,54 +96,27 @@ impl Cpus {
     }
 }
 
-/// CPUs that control groups allow, by `/proc/PID/cgroup`: the least of a group and those above it.
-fn quota(groups: &str, read: impl Fn(&str) -> Option<String>) -> Option<f64> {
-    let mut least: Option<f64> = None;
-    for line in groups.lines() {
-        let mut fields = line.splitn(3, ':');
-        let (Some(_), Some(controllers), Some(path)) = (fields.next(), fields.next(), fields.next()) else {
-            continue;
-        };
-        let is_cpu = controllers.split(',').any(|name| name == "cpu");
-        if !is_cpu && !controllers.is_empty() {
-            continue;
-        }
-        let mut path = path.trim_end_matches('/');
-        loop {
-            let pair = match is_cpu {
-                true => {
-                    let number = |file| read(&format!("/sys/fs/cgroup/cpu{path}/cpu.cfs_{file}_us"));
-                    number("quota").zip(number("period"))
-                }
-                false => read(&format!("/sys/fs/cgroup{path}/cpu.max")).and_then(|text| {
-                    text.split_once(' ')
-                        .map(|(quota, period)| (quota.into(), period.into()))
-                }),
-            };
-            let number = |text: String| text.trim().parse::<f64>().ok().filter(|number| *number > 0.0);
-            // `max` and -1 stand for no limit.
-            if let Some((quota, period)) = pair.and_then(|(quota, period)| number(quota).zip(number(period)))
-            {
-                least = Some(least.map_or(quota / period, |least| least.min(quota / period)));
-            }
-            let Some((above, _)) = path.rsplit_once('/') else {
-                break;
-            };
-            path = above;
-        }
-    }
-    least
+/// Returns the total and the available bytes of memory, within the limits of this process's control groups.
+pub fn memory() -> (u64, u64) {
+    let memory = Groups::of("self")
+        .memory()
+        .into_iter()
+        .fold(physical_memory(), Memory::within);
+    (memory.limit_bytes, memory.free_bytes())
 }
 
-/// Bytes of memory that the machine has, and that programs can still have without swapping.
-pub fn memory() -> (u64, u64) {
+pub(crate) fn physical_memory() -> Memory {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kibibytes = |name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_ascii_whitespace().next()?.parse::<u64>().ok()
     };
     let bytes = |name| kibibytes(name).unwrap_or(0) << 10;
-    (bytes("MemTotal:"), bytes("MemAvailable:"))
+    let limit_bytes = bytes("MemTotal:");
+    Memory {
+        limit_bytes,
+        used_bytes: limit_bytes.saturating_sub(bytes("MemAvailable:")),
+    }
 }
 
 /// Computing speed of a CPU: steps of a fixed computation in a nanosecond of CPU time. Measured once, which takes some milliseconds.
@@ -191,29 +165,6 @@ mod tests {
         assert_eq!((times.busy.as_millis(), times.urgent.as_millis()), (6300, 4300));
         assert!(CpuTimes::parse("cpu0 1 2\n", &ours).is_none());
         assert!(CpuTimes::parse("", &ours).is_none());
-    }
-
-    #[test]
-    fn a_container_has_a_part_of_the_machine() {
-        let files = |file: &str| {
-            let text = match file {
-                "/sys/fs/cgroup/pods/one/cpu.max" => "max 100000\n",
-                "/sys/fs/cgroup/pods/cpu.max" => "150000 100000\n",
-                "/sys/fs/cgroup/cpu/job/cpu.cfs_quota_us" => "25000\n",
-                "/sys/fs/cgroup/cpu/cpu.cfs_quota_us" => "-1\n",
-                "/sys/fs/cgroup/cpu/job/cpu.cfs_period_us" | "/sys/fs/cgroup/cpu/cpu.cfs_period_us" => {
-                    "100000\n"
-                }
-                _ => return None,
-            };
-            Some(text.to_owned())
-        };
-        assert_eq!(quota("0::/pods/one\n", files), Some(1.5));
-        assert_eq!(
-            quota("4:memory:/x\n1:cpuacct,cpu:/job\n0::/\n", files),
-            Some(0.25)
-        );
-        assert_eq!(quota("0::/\nodd\n", files), None);
     }
 
     #[test]

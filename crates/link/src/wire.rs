@@ -224,6 +224,12 @@ pub struct Spawn {
     pub ipc_owner: bool,
     /// The process has no children, and gets none of others that end.
     pub childless: bool,
+    /// Lowest values of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` that the guest may read. Set by the agent.
+    pub clocks_ns: [i64; 2],
+    /// The CPUs to which the process is restricted at home, or none. Set by the agent.
+    pub cpus: Vec<u16>,
+    /// The program belongs to a spread job, whose other processes may be on any machine. Set by the agent.
+    pub is_spread: bool,
     /// `None` if it may see the node's own device numbers.
     pub devices: Option<DeviceNumbers>,
     /// Inherited descriptors.

@@ -123,9 +123,14 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(Look
         busy = all.taken_by((part(first.times.busy, second.times.busy) - used).max(0.0));
         urgent = all.taken_by((part(first.times.urgent, second.times.urgent) - used).max(0.0));
     }
-    let (memory_total, mut memory_free) = machine::memory();
+    let (mut memory_total, mut memory_free) = machine::memory();
     if let Some(most) = limits.memory_bytes {
-        memory_free = memory_free.min(most);
+        let resident = guests
+            .leaders()
+            .into_iter()
+            .map(|(_, leader)| resident_bytes(leader));
+        memory_total = memory_total.min(most);
+        memory_free = memory_free.min(most.saturating_sub(resident.sum()));
     }
     let openness = if quota.is_draining() {
         Openness::Draining

@@ -302,6 +302,7 @@ fn serve_world(
         start("control", move || heed_daemon(&ending, quota, control))?;
     }
     if let Some(most_bytes) = limits.memory_bytes {
+        mount.files.home.limit_files.limit_memory(most_bytes);
         let watching = Arc::clone(&mount);
         start("memory limit", move || {
             admission::watch_memory(&watching, most_bytes)

@@ -7,6 +7,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Sender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use afield_guests::pid_max;
+use afield_image::affinity;
 use afield_link::wire::{Descriptor, Inherited, MountPoint, Spawn, SpawnError};
 use tracing::debug;
 
@@ -120,10 +122,17 @@ impl Spawner {
 
     /// Starts a guest, or tells home why not. That it was started, the tracer tells.
     fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: Option<OwnedFd>) {
+        let start = || self.start((spawn, seekable), channel.as_ref(), self.admit()?);
         let result = match &self.ready {
-            Ok(()) => self
-                .admit()
-                .and_then(|seat| self.start((spawn, seekable), channel, seat)),
+            Ok(()) => start().or_else(|error| {
+                let is_pid_refused = error == SpawnError::at_clone(spawn.pid, libc::EINVAL);
+                if is_pid_refused
+                    && pid_max::make_room(spawn.pid).map_err(|why| failure(&why, libc::EINVAL))?
+                {
+                    return start();
+                }
+                Err(error)
+            }),
             Err(WorldError::Step { step, source }) => Err(failure(step, crate::sys::errno(source))),
             Err(error) => Err(failure(&error.to_string(), libc::EIO)),
         };
@@ -163,7 +172,7 @@ impl Spawner {
     fn start(
         &self,
         (spawn, seekable): (&Spawn, &[u32]),
-        channel: Option<OwnedFd>,
+        channel: Option<&OwnedFd>,
         seat: Seat,
     ) -> Result<(), SpawnError> {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
@@ -200,6 +209,13 @@ impl Spawner {
         {
             debug!("idle priority of {}: {error}", spawn.pid);
         }
+        if !spawn.cpus.is_empty() {
+            let guests = self.doors.mount.guests.leaders().into_iter();
+            let occupied: Vec<u16> = guests
+                .flat_map(|(_, leader)| affinity::restriction(leader))
+                .collect();
+            affinity::restrict(tid, &spawn.cpus, &occupied).map_err(step("sched_setaffinity"))?;
+        }
         self.note_inherited(spawn);
         match channel {
             Some(channel) => sockets::send_with(&ours, b"s", channel.as_fd()),
@@ -217,7 +233,7 @@ impl Spawner {
         let listener = self
             .take_listener(tid, RawFd::from_le_bytes(number))
             .map_err(step("taking the filter's listener"))?;
-        notify::start(&self.doors, listener).map_err(step("starting a thread"))?;
+        notify::start(&self.doors, listener, spawn.is_spread).map_err(step("starting a thread"))?;
         ours.write_all(b"x").map_err(step("start of the guest"))?;
 
         // The end of the channel is its execve.

@@ -397,8 +397,18 @@ impl Tracer {
                 self.unborn.remove(&pid);
                 self.unfork(parent, pid);
             }
-            if result == -i64::from(libc::EEXIST) {
-                // A thread of the world has that pid: make the call again, home will choose another.
+            // If a thread of the sandbox has that pid, home will choose another.
+            let mut retry = result == -i64::from(libc::EEXIST);
+            if let Some(pid) = fork.child.filter(|_| result == -i64::from(libc::EINVAL)) {
+                match afield_guests::pid_max::make_room(pid) {
+                    Ok(raised) => retry = raised,
+                    Err(why) => {
+                        self.tell(self.mount.home.notice(parent, why));
+                        registers.rax = -i64::from(libc::EAGAIN) as u64;
+                    }
+                }
+            }
+            if retry {
                 registers.rax = registers.orig_rax;
                 registers.rip -= 2;
                 registers.orig_rax = u64::MAX;

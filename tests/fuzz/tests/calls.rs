@@ -34,6 +34,9 @@ fn spawn() -> Spawn {
         ids: [1000; 6],
         ipc_owner: false,
         childless: true,
+        clocks_ns: [0; 2],
+        cpus: Vec::new(),
+        is_spread: false,
         devices: None,
         descriptors: vec![
             Descriptor {

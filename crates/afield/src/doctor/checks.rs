@@ -400,6 +400,7 @@ fn filter() -> Verdict {
         seekable: vec![0, 1, 2],
         correct_owners: true,
         limit_files: false,
+        notify_ipc: false,
     });
     // In a child, whose calls have nobody to answer them: it must make allowed ones only.
     in_first_process(|| {

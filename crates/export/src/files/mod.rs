@@ -25,6 +25,7 @@
 
 mod aliases;
 mod attributes;
+mod cgroup;
 mod contents;
 mod credentials;
 mod data;
@@ -173,6 +174,7 @@ pub struct FileService {
     mounts: Mounts,
     credentials: Credentials,
     starts: Starts,
+    placeholders: cgroup::Placeholders,
     aliases: aliases::Aliases,
     /// Some guest has changed what it may do, or began with less than others.
     rights_differ: AtomicBool,
@@ -218,6 +220,7 @@ impl FileService {
             credentials: Credentials::of_this_thread()?,
             rights_differ: AtomicBool::new(false),
             starts: Starts::default(),
+            placeholders: cgroup::Placeholders::default(),
             aliases: aliases::Aliases::default(),
             tells_contents: false,
             area: None,

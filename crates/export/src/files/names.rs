@@ -129,6 +129,7 @@ impl FileService {
                     });
                     return Ok(());
                 }
+                Err(Errno::NOENT) => self.find_placeholder(&request.header, &*directory, name)?,
                 found => found?,
             },
         };

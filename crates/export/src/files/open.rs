@@ -372,7 +372,13 @@ impl FileService {
             // Others wait behind it.
             flags |= libc::O_NONBLOCK as u32;
         }
-        let open = self.open_node(&node, flags)?;
+        let mut open = self.open_node(&node, flags)?;
+        if flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32
+            && open.open_flags & open_reply_flag::KEEP_CACHE == 0
+            && let Some(file) = self.limit_file(&node, request.header.pid)
+        {
+            open.backing = file.code();
+        }
         if record.flags & OPEN_FOR_EXECUTION != 0 {
             self.hash_needed(node.id);
         }

@@ -95,17 +95,6 @@ pub fn set_names(host: &str, domain: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// A clock in nanoseconds.
-pub fn clock_ns(clock: libc::clockid_t) -> i128 {
-    let mut time = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    // SAFETY: a live structure; the clocks used exist on every kernel.
-    unsafe { libc::clock_gettime(clock, &mut time) };
-    i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec)
-}
-
 /// Changes root-relative state of a guest to be: working directory.
 pub fn change_directory(path: &Path) -> io::Result<()> {
     std::env::set_current_dir(path)

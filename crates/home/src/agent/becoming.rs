@@ -62,6 +62,7 @@ pub(super) fn remake(
 ) -> Result<Vec<ThreadId>, String> {
     let failed = |error: afield_image::Error| error.to_string();
     let mut restore = Restore::begin(id, image, parts.files).map_err(failed)?;
+    restore.allow_time_namespace();
     for &number in parts.kept {
         restore.keep_file(number);
     }

@@ -24,6 +24,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use tracing::debug;
 
 use super::becoming::{OPTIONS, Parts, Trial, await_program, remake};
+use super::clocks::Pause;
 use super::deputies::DeputyEntry;
 use super::guardian::Guardian;
 use super::memory::Pieces;
@@ -91,7 +92,7 @@ impl Agent {
         let named = Passage::new(&source, &source, deputy);
         let group = named.group()?;
         let mut precopy = match (why, group.len()) {
-            (Why::Asked, 1) => take_precopy(&named, watcher)?,
+            (Why::Asked | Why::Drained, 1) => take_precopy(&named, watcher)?,
             // A guest that has made a call waits anyway, and one that mostly waits writes little memory. Shared memory may be written by the other guests.
             _ => None,
         };
@@ -110,11 +111,20 @@ impl Agent {
             let expected = self.returned.expect(&explained);
             let result = departed.and_then(|guests| {
                 let how = (why.guardian(self), matches!(why, Why::Waits(..)));
-                come_home((&mut party, guests), how, precopy.take(), watcher)
+                come_home(
+                    (&mut party, guests),
+                    how,
+                    precopy.take(),
+                    Pause::limit(why),
+                    watcher,
+                )
             });
             let failure = match result {
                 Ok(home) => {
+                    // The agent must not exit for lack of guests during a pause.
+                    lock(&self.state).starting += 1;
                     home.run(before_it_runs(&home.threads).err());
+                    lock(&self.state).starting -= 1;
                     pause += begun.elapsed();
                     break (home, party, explained, expected);
                 }
@@ -184,6 +194,8 @@ impl Agent {
 pub(super) enum Why<'a> {
     /// Somebody wants it.
     Asked,
+    /// Its node is about to shut down.
+    Drained,
     /// It has made this call, which is possible only there.
     Call(&'a str),
     /// Its job only waits on the node. The guardian sends programs that compute back there, unless the job has a supervisor.
@@ -205,7 +217,7 @@ impl<'a> Why<'a> {
     /// For the log.
     fn text(self) -> String {
         match self {
-            Self::Asked => String::new(),
+            Self::Asked | Self::Drained => String::new(),
             Self::Call(call) => format!(": {call} is possible only there"),
             Self::Waits(Loss { trips, time }, _) => {
                 format!(
@@ -233,6 +245,7 @@ struct AtHome {
     bytes: Vec<u64>,
     /// The threads of all guests, beginning with those of the requested one. `outer` is a thread's id at home, `inner` that on the node.
     threads: Vec<ThreadId>,
+    pauses: Vec<Pause>,
 }
 
 impl AtHome {
@@ -251,6 +264,7 @@ impl AtHome {
             // Who has been killed meanwhile needs nothing.
             let _ = ptrace::set_options(thread.outer, 0);
         }
+        self.pauses.iter().for_each(|pause| pause.wait());
         // First no thread may be killed with its tracer any more: a process may crash as soon as one thread runs, and a kill would cut its core dump short.
         for thread in &self.threads {
             afield_image::monitor::detach(thread.outer);
@@ -263,6 +277,7 @@ fn come_home(
     (party, departed): (&mut Party<'_>, Vec<MovedGuest>),
     (guardian, is_unasked): (Option<(&Agent, &Guardian)>, bool),
     mut precopy: Option<Precopy>,
+    pause_max: Duration,
     watcher: &mut Watcher<'_>,
 ) -> Result<AtHome, Failure> {
     let mut shared = SharedFiles::new(&departed);
@@ -278,7 +293,9 @@ fn come_home(
     }
     drop(shared);
     watcher(Progress::Making)?;
+    let mut pauses = Vec::new();
     for (passage, guest) in party.members.iter().zip(&mut guests) {
+        pauses.extend(Pause::plan(passage.deputy.pid, &mut guest.image, pause_max)?);
         let trial = Homecoming::of(passage).ask(ToDeputy::Return(Box::new(guest.luggage.clone())));
         let tried = trial.and_then(|trial| {
             guest.image.credentials = Some(trial.credentials.clone());
@@ -288,6 +305,9 @@ fn come_home(
     }
     // A user who has changed their mind still can.
     watcher(Progress::Copying(bytes.iter().sum()))?;
+    if let Some(notice) = pauses.iter().find_map(|pause| pause.notice()) {
+        watcher(Progress::Waiting(notice))?;
+    }
     if party
         .members
         .iter()
@@ -312,7 +332,11 @@ fn come_home(
             tracing::warn!(pid = passage.deputy.pid, "sealing a memfd: {error}");
         }
     }
-    let home = AtHome { bytes, threads };
+    let home = AtHome {
+        bytes,
+        threads,
+        pauses,
+    };
     if lost.is_empty() {
         return Ok(home);
     }

@@ -6,6 +6,7 @@
 mod becoming;
 mod beginning;
 pub mod client;
+mod clocks;
 mod contact;
 mod coordination;
 pub mod cpu;
@@ -42,6 +43,7 @@ mod presence;
 pub mod queue;
 mod record_locks;
 mod removed;
+mod rendezvous;
 mod requests;
 mod returned;
 mod returning;

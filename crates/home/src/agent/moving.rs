@@ -382,6 +382,9 @@ impl Passage {
         let path = std::fs::read_link(&place).map_err(failed("its working directory"))?;
         let there = leads_to(&path, &directory);
         guest.spawn.directory = without_mark(path.into_os_string().into_vec());
+        guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
+        guest.spawn.cpus = afield_image::affinity::restriction(pid as i32);
+        guest.spawn.is_spread = self.deputy.job_record.supervisor.is_some();
         Ok((!there).then_some(directory))
     }
 

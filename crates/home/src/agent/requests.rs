@@ -186,6 +186,9 @@ impl Session {
             self.node.kill(header.pid.get())?;
             return self.fail_call(frame.id, libc::EINTR);
         };
+        if super::rendezvous::is_sharing(header) {
+            return self.share_at_home(&deputy, frame.id, header);
+        }
         if let Some(errno) = homeward::refusal(header) {
             return self.call_home(&deputy, frame.id, header, errno);
         }
@@ -461,7 +464,7 @@ impl Session {
         self.notice_once(pid, format!("node {}: {}", self.name, wire::presentable(text)))
     }
 
-    fn notice_once(&self, pid: u32, text: String) -> Result<(), SessionError> {
+    pub(super) fn notice_once(&self, pid: u32, text: String) -> Result<(), SessionError> {
         let Some(root) = self.deputy(pid).and_then(|deputy| self.deputy(deputy.job)) else {
             return Ok(());
         };
@@ -548,6 +551,7 @@ impl Session {
             && let Some(supervisor) = &deputy.job_record.supervisor
         {
             supervisor.tell_used(&deputy, &usage);
+            supervisor.charge(pid, usage, &children);
         }
         self.forget_spares_of(pid)?;
         // Before anybody sees that it is gone.

@@ -428,6 +428,9 @@ impl Session {
         }
         self.tell_of_mounts()?;
         let (session, deputy) = (Arc::downgrade(self), Arc::clone(&entry));
+        request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
+        request.spawn.cpus = afield_image::affinity::restriction(pid as i32);
+        request.spawn.is_spread = entry.job_record.supervisor.is_some();
         let began = self.node.start_then(request.spawn, move |result| {
             if let Some(session) = session.upgrade()
                 && let Err(error) = session.started(&deputy, result)

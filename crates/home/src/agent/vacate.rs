@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tracing::debug;
 
 use super::deputies::DeputyEntry;
 use super::inbound::Why;
-use super::moving::Moved;
+use super::moving::Progress;
 use super::outbound::HOME;
 use super::patience::Patience;
 use super::session::Session;
@@ -129,9 +130,9 @@ impl Agent {
                     _ => Patience::for_each(),
                 };
                 match self.evacuate(deputy.pid, best, patience) {
-                    Ok(moved) => {
+                    Ok(to) => {
                         has_changed = true;
-                        *outcome.moved.entry(moved.to).or_default() += 1;
+                        *outcome.moved.entry(to).or_default() += 1;
                     }
                     // It may have ended just now.
                     Err(_) if session.deputy(deputy.pid).is_none() => {}
@@ -147,25 +148,54 @@ impl Agent {
         }
     }
 
-    /// Moves a guest to a node if there is one that can take it, else home.
+    /// Moves a guest to a node if there is one that can take it, else home. Returns where it is.
     fn evacuate(
         self: &Arc<Self>,
         pid: u32,
         refuge: Option<&mut Refuge>,
         patience: impl Fn() -> Patience,
-    ) -> Result<Moved, String> {
+    ) -> Result<String, String> {
         let Some(refuge) = refuge else {
-            return self.bring_home(pid, Why::Asked, (patience(), &mut |_| Ok(())));
+            return self.rescue_home(pid, patience());
         };
         let to = (&refuge.place, refuge.name.as_str());
         match self.move_guest(pid, to, &[], (patience(), &mut |_| Ok(()))) {
             Ok(moved) => {
                 refuge.free_cpus -= 1.0;
-                Ok(moved)
+                Ok(moved.to)
             }
             Err(why) => {
                 debug!("process {pid} does not go to {}: {why}", refuge.name);
-                self.bring_home(pid, Why::Asked, (patience(), &mut |_| Ok(())))
+                self.rescue_home(pid, patience())
+            }
+        }
+    }
+
+    /// Brings a guest home. Does not wait for the end of a [pause](super::clocks), because other guests have to leave too.
+    fn rescue_home(self: &Arc<Self>, pid: u32, patience: Patience) -> Result<String, String> {
+        let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
+        let work = move || {
+            let mut is_copied = false;
+            let mut watcher = |progress| {
+                if let (true, Progress::Waiting(why)) = (is_copied, &progress) {
+                    agent.tell_job(pid, &format!("process {pid}: {why}"));
+                }
+                is_copied = matches!(progress, Progress::Copying(_));
+                Ok(())
+            };
+            let _ = sender.send(agent.bring_home(pid, Why::Drained, (patience, &mut watcher)));
+        };
+        spawn("rescue", work).map_err(|error| error.to_string())?;
+        loop {
+            let has_left = self
+                .sessions()
+                .iter()
+                .all(|session| session.deputy(pid).is_none());
+            match outcome.recv_timeout(Duration::from_millis(250)) {
+                Ok(result) => return result.map(|moved| moved.to),
+                Err(RecvTimeoutError::Timeout) if has_left => return Ok(HOME.to_owned()),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(error) => return Err(error.to_string()),
             }
         }
     }

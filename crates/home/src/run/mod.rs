@@ -267,6 +267,9 @@ impl Snapshot {
             ids: self.ids,
             ipc_owner: Rights::of(std::process::id()).is_some_and(|rights| rights.owns_ipc()),
             childless: self.childless,
+            clocks_ns: [0; 2],
+            cpus: Vec::new(),
+            is_spread: false,
             devices: None,
             descriptors: self.inventory.descriptors().to_vec(),
         }

@@ -10,7 +10,7 @@ use afield_sched::Ticket;
 use super::agent::Connection;
 use super::programs::Running;
 use super::supervisor::{MOVE, Step, Supervisor, Traced};
-use super::{caller, sys};
+use super::{caller, sys, ties};
 use crate::messages::Answer;
 use crate::ptrace_scope::Scope;
 
@@ -94,6 +94,9 @@ impl Supervisor {
         // A shell is ready for a moment whenever it begins a program, and then waits for that.
         if self.is_here(process) && caller::ready_thread(process).is_none() {
             return self.placing.postponed();
+        }
+        if self.is_here(process) && (ties::must_stay(process) || ties::maps_named_object(process)) {
+            return self.placing.relocated(None);
         }
         let order = Order {
             process,

@@ -24,6 +24,7 @@ mod servers;
 mod signals;
 mod supervisor;
 mod sys;
+mod ties;
 
 use std::convert::Infallible;
 use std::ffi::OsString;

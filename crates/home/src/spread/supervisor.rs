@@ -781,6 +781,7 @@ impl Supervisor {
             .find(|path| is_file_of(path, pid))
             .and_then(|path| CString::new(path.into_os_string().as_bytes()).ok());
         if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(WORD))
+            && !super::ties::must_stay(pid)
             && let Ok(undo) = redirect::redirect(
                 pid,
                 &self.program,

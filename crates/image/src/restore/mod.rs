@@ -5,6 +5,7 @@
 //! ([`Filler::fill`], from any thread), and last all that belongs to the process and its threads ([`Restore::finish`]).
 
 mod bindings;
+mod clocks;
 mod copies;
 mod files;
 mod memory;
@@ -46,6 +47,7 @@ pub struct Restore {
     files: Vec<i32>,
     /// Those of them that stay open.
     kept_files: Vec<i32>,
+    may_unshare_time: bool,
 }
 
 impl Restore {
@@ -70,6 +72,7 @@ impl Restore {
             image,
             files: files.to_vec(),
             kept_files: Vec::new(),
+            may_unshare_time: false,
         };
         restore.map_foreign_vdso()?;
         let has_memory = |(file, number): (&MappedFile, &i32)| file.memory && *number >= 0;

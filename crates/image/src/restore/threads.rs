@@ -50,6 +50,7 @@ impl Restore {
     /// # Errors
     /// After any of them the process is of no use any more.
     pub fn finish(mut self) -> Result<Vec<ThreadId>, Error> {
+        self.restore_clocks()?;
         self.settle_mappings()?;
         self.connect_vdso()?;
         self.describe_memory()?;
@@ -66,6 +67,11 @@ impl Restore {
         }
         self.lock_mappings()?;
         self.set_settings_and_credentials(&threads, &callers)?;
+        let cpus = threads
+            .iter()
+            .zip(&callers)
+            .map(|(thread, caller)| (caller.tid, thread.cpus.as_slice()));
+        crate::affinity::restore(&cpus.collect::<Vec<_>>()).step("CPU affinity")?;
         self.set_timers()?;
         for (index, thread) in threads.iter().enumerate() {
             self.queue(thread, &callers[index], index == 0)?;

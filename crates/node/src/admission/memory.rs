@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_guests::Guests;
+pub use afield_guests::status::resident_bytes;
 use afield_mount::session::Shared;
 use tracing::{debug, warn};
 
@@ -91,14 +92,6 @@ fn look(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)
     }
     *ended = Some((leader, Instant::now()));
     0
-}
-
-/// All that a process has in memory, what it shares included.
-pub fn resident_bytes(pid: i32) -> u64 {
-    let pages = std::fs::read_to_string(format!("/proc/{pid}/statm"))
-        .ok()
-        .and_then(|text| text.split_whitespace().nth(1)?.parse::<u64>().ok());
-    pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
 /// A process's share of memory that is not a file's, in memory or swapped out.

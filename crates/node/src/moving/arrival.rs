@@ -155,6 +155,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     } = guest;
     let pid = spawn.pid;
     let image = decode(&image, mapped.len())?;
+    spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
     // What it has mapped it opens above all that it has open.
     let highest = spawn.descriptors.iter().map(|descriptor| descriptor.number).max();
     let first = highest.map_or(3, |number| number.saturating_add(1).max(3));

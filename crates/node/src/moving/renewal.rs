@@ -46,6 +46,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     } = guest;
     let pid = spawn.pid;
     let image = arrival::decode(&image, mapped.len())?;
+    spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
     let writable = sharing::writable(&mapped);
     if image.files.iter().any(|file| file.memory) {
         return Err(Refusal::new("it has shared memory"));

@@ -162,6 +162,7 @@ fn prepare(
         seekable,
         correct_owners,
         limit_files,
+        notify_ipc: spawn.is_spread,
     });
     // Capabilities first: from the filter on, changing them is a call that home judges.
     credentials::keep_guest_capabilities(spawn.ipc_owner)?;

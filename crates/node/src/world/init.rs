@@ -4,15 +4,17 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use afield_image::Clocks;
 use afield_link::wire::{Hello, SpawnError};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, WaitId, WaitIdOptions};
 
+use super::clocks::ChildClocks;
 use super::ending::SessionEnd;
 use super::mounts::Places;
 use super::{
-    Command, GuestCommand, Ids, Step, WorldError, align_clocks, become_home_user, filesystems, guest, looker,
-    mounts, write_failure,
+    Command, GuestCommand, Ids, Step, WorldError, become_home_user, filesystems, guest, looker, mounts,
+    write_failure,
 };
 use crate::door::installer::Helper;
 use crate::door::{queue_access, segments};
@@ -70,7 +72,10 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
             mounted: device()?,
         });
     }
-    align_clocks(hello)?;
+    let at_home = Clocks([hello.monotonic_ns as i64, hello.boottime_ns as i64]);
+    ChildClocks::open()
+        .and_then(|mut clocks| clocks.align(at_home))
+        .step("a new time namespace")?;
     let namespaces =
         libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
     let init = clone::fork_with((namespaces | libc::CLONE_PARENT) as u64, 0, None)
@@ -98,6 +103,7 @@ fn inhabit(
     let _ = session;
     namespaces::set_names(&hello.uname[1], &hello.uname[5]).step("sethostname")?;
     let numbers = segments::open();
+    let clocks = ChildClocks::open().step("timens_offsets")?;
     let queues = queue_access::open_directory();
     become_home_user(hello, ids)?;
     mounts::prepare(
@@ -120,14 +126,19 @@ fn inhabit(
     // that guests do not have.)
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
     let places = mounts::complete(hello)?;
-    process::close_all_but(places.numbers().chain([channel.as_raw_fd()]).collect());
+    process::close_all_but(
+        places
+            .numbers()
+            .chain([channel.as_raw_fd(), clocks.as_raw_fd()])
+            .collect(),
+    );
     channel.write_all(b"R").step("report to the session")?;
     places.report(channel)?;
-    serve(channel, &places)
+    serve(channel, &places, clocks)
 }
 
 /// Obeys commands and reaps until the session is gone.
-fn serve(mut channel: &UnixStream, places: &Places) -> Result<(), WorldError> {
+fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> Result<(), WorldError> {
     let children = signals::child_descriptor().step("signalfd")?;
     let mut helper: Option<Helper> = None;
     // The session starts one guest at a time.
@@ -182,7 +193,16 @@ fn serve(mut channel: &UnixStream, places: &Places) -> Result<(), WorldError> {
             continue;
         };
         match afield_link::wire::decode::<Command>(&message) {
-            Ok(Command::Spawn(guest)) => late = make_guest(guest, &places.hidden, answers),
+            Ok(Command::Spawn(guest)) => match clocks.align(Clocks(guest.spawn.clocks_ns)) {
+                Ok(()) => late = make_guest(guest, &places.hidden, answers),
+                Err(error) => guest::report(
+                    &answers,
+                    &SpawnError {
+                        step: "a new time namespace".to_owned(),
+                        errno: crate::sys::errno(&error),
+                    },
+                ),
+            },
             Ok(Command::Furnish(descriptors)) => match clone::fork_with(0, libc::SIGCHLD, None) {
                 Ok(0) => guest::furnish(&descriptors, &places.hidden, answers),
                 Ok(_) => {}

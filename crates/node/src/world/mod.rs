@@ -11,6 +11,7 @@
 //! A node that runs as root maps a shifted range of ids, so no guest id is the node's root. An ordinary user's node maps the subordinate ids
 //! its user has (`subordinate`), or else one user and one group.
 
+mod clocks;
 pub mod ending;
 mod filesystems;
 mod guest;
@@ -31,7 +32,7 @@ use thiserror::Error;
 use self::ending::SessionEnd;
 use crate::door::segments::Segments;
 use crate::obstacles;
-use crate::sys::{clone, credentials, namespaces, process, sockets};
+use crate::sys::{clone, credentials, process, sockets};
 
 use crate::fs::coherent::notifier::Notices;
 use crate::fs::looker;
@@ -359,21 +360,6 @@ fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
         fs::write(format!("{proc}/gid_map"), format!("{} {gid} 1", hello.gid)).step("gid_map")?;
     }
     Ok(Ids::Single)
-}
-
-/// Enters a stage of its own time: clocks as they are at home.
-fn align_clocks(hello: &Hello) -> Result<(), WorldError> {
-    namespaces::unshare(libc::CLONE_NEWTIME).step("a new time namespace")?;
-    let mut text = String::new();
-    for (name, clock, home_ns) in [
-        ("monotonic", libc::CLOCK_MONOTONIC, hello.monotonic_ns),
-        ("boottime", libc::CLOCK_BOOTTIME, hello.boottime_ns),
-    ] {
-        let offset = i128::from(home_ns) - namespaces::clock_ns(clock);
-        let (seconds, nanoseconds) = (offset.div_euclid(1_000_000_000), offset.rem_euclid(1_000_000_000));
-        text += &format!("{name} {seconds} {nanoseconds}\n");
-    }
-    fs::write("/proc/self/timens_offsets", text).step("timens_offsets")
 }
 
 /// Becomes the home user inside the user namespace, keeping all capabilities in it.

@@ -32,9 +32,6 @@ const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Most threads that build a world.
 const MOUNTERS_MAX: usize = 16;
 
-/// What a kernel can number on 64-bit machines (`PID_MAX_LIMIT`).
-const PIDS_MAX: u32 = 1 << 22;
-
 /// What init keeps of the world's mounts.
 #[derive(Debug)]
 pub struct Places {
@@ -198,7 +195,7 @@ fn numbers(list: &[u8]) -> Vec<u64> {
 fn keep_pids_apart(proc: &str) {
     let file = |name: &str| format!("{proc}/sys/kernel/{name}");
     // The world's own since Linux 6.14. Where it cannot be had there is less room.
-    let _ = fs::write(file("pid_max"), PIDS_MAX.to_string());
+    let _ = fs::write(file("pid_max"), afield_guests::pid_max::LIMIT.to_string());
     let pids = fs::read_to_string(file("pid_max"))
         .ok()
         .and_then(|text| text.trim().parse::<u32>().ok());

@@ -267,6 +267,9 @@ fn request(program: &str) -> RunRequest {
         blocked: 0,
         ipc_owner: false,
         childless: true,
+        clocks_ns: [0; 2],
+        cpus: Vec::new(),
+        is_spread: false,
         devices: None,
         ids: [0; 6],
         descriptors: vec![Descriptor {

@@ -1,5 +1,6 @@
 //! Driver of home's tree: relays requests to home's file service and passes the replies on.
 
+mod cgroup;
 pub(super) mod changes;
 mod early_locks;
 mod forgets;
@@ -65,6 +66,7 @@ pub struct Home {
     pub locked_files: LockedFiles,
     /// Locks that are taken before they are asked for.
     early_locks: EarlyLocks,
+    pub limit_files: cgroup::LimitFiles,
 }
 
 /// Most open files of which the kernel is made to ask again.
@@ -88,6 +90,7 @@ impl Home {
             replacing: Mutex::default(),
             locked_files: LockedFiles::default(),
             early_locks: EarlyLocks::default(),
+            limit_files: cgroup::LimitFiles::default(),
         }
     }
 
@@ -153,6 +156,7 @@ impl Home {
     /// What home does not say the changes of is read and written past the node's cache: asking whether that is still valid costs as
     /// much as reading.
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: Opening) {
+        self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
         reply.open_flags &= !(open_reply_flag::BEHIND | open_reply_flag::LOCKED);
         let directory = how.opcode == Opcode::OpenDirectory;
@@ -290,6 +294,9 @@ impl Home {
     pub(super) fn relay(&self, shared: &Arc<Shared>, mut request: Request<'_>) -> Result<Outcome, i32> {
         let unique = request.header.unique;
         if let Some(reply) = self.locked_files.answer(&request) {
+            return Ok(Outcome::Reply(reply));
+        }
+        if let Some(reply) = self.limit_files.intercept(shared, &mut request) {
             return Ok(Outcome::Reply(reply));
         }
         if self.early_locks.grants(shared, &request) {

@@ -1,0 +1,40 @@
+//! Detects that a program of a spread job is about to share memory or IPC objects, and sends it home first.
+//!
+//! The other processes of such a job may be on any machine, or start later, and nothing announces that a process
+//! at home opens an object. So home is the only place where all of them are certain to meet.
+
+use std::os::unix::ffi::OsStrExt;
+
+use afield_link::rendezvous::{self, Mapped};
+
+use super::descriptors::look_up;
+use super::handlers::Notified;
+use super::notify::{Door, Verdict};
+use crate::forwarded::Then;
+
+impl Door {
+    /// Forwards an `mmap` of a file if the guest has to make it at home.
+    pub(super) fn map_at_home(&self, call: &Notified) -> Option<Result<Verdict, i32>> {
+        let mut arguments = call.arguments;
+        arguments[0] = self.shared_object(call)? as u64;
+        Some(self.go_home(call.notification, call.who(), arguments, Then::Execute))
+    }
+
+    fn shared_object(&self, call: &Notified) -> Option<Mapped> {
+        let [_, _, protection, flags, number, _] = call.arguments.map(|argument| argument as i32);
+        if !self.is_spread || flags & libc::MAP_SHARED == 0 {
+            return None;
+        }
+        let file = look_up(call.tid, number as u32)?;
+        // Memory files and devices of the node reach only the guest's descendants, which stay with it.
+        if !self.doors.mount.files.places.is_mount(file.mount) {
+            return None;
+        }
+        let path = std::fs::read_link(format!("/proc/{}/fd/{number}", call.tid)).ok()?;
+        let program = std::fs::read_to_string(format!("/proc/{}/comm", call.tid)).unwrap_or_default();
+        // A descriptor from another process may be of a memory file that the sender writes.
+        let may_change = protection != libc::PROT_READ || self.home_handle(call.tid, number as u32).is_some();
+        let is_writable = may_change && file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
+        rendezvous::classify(path.as_os_str().as_bytes(), is_writable, program.trim_end())
+    }
+}

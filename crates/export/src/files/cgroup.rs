@@ -1,0 +1,78 @@
+//! Recognizes the cgroup files whose contents the node supplies ([`LimitFile`]).
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::ffi::{CStr, OsStr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use afield_abi::fuse::RequestHeader;
+use afield_link::cgroup::{Groups, LimitFile};
+use rustix::fs::{MemfdFlags, Mode, SealFlags, Statx};
+use rustix::io::Errno;
+
+use super::nodes::{Identity, Node, stat_descriptor};
+use super::validity::Standing;
+use super::{FileService, Result, proc_path};
+
+/// Memory files that stand in for limit files which home's groups lack. They read as "no limit", which
+/// is correct for a process that comes home with one open.
+#[derive(Debug, Default)]
+pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
+
+impl FileService {
+    /// Returns the limit file that an inode is for the process `pid`.
+    pub(super) fn limit_file(&self, node: &Node, pid: u32) -> Option<LimitFile> {
+        let file = LimitFile::named(node.name()?.to_bytes())?;
+        let directory = self.descriptor(node.parent()?).ok()?;
+        version_of_own_group(&*directory, pid).map(|_| file)
+    }
+
+    /// Handles a lookup that found nothing: supplies a placeholder if the node requires the file.
+    pub(super) fn find_placeholder(
+        &self,
+        header: &RequestHeader,
+        directory: impl AsFd,
+        name: &CStr,
+    ) -> Result<(Arc<Node>, Statx, Standing)> {
+        let file = LimitFile::named(name.to_bytes()).ok_or(Errno::NOENT)?;
+        if header.padding != LimitFile::LOOKUP_REQUIRED
+            || version_of_own_group(directory, header.pid) != Some(2)
+        {
+            return Err(Errno::NOENT);
+        }
+        let mut placeholders = self.placeholders.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let placeholder = match placeholders.entry(file) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(slot) => {
+                let new = rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+                rustix::io::write(&new, file.contents(None, None).as_bytes())?;
+                rustix::fs::fchmod(&new, Mode::from_raw_mode(0o444))?;
+                rustix::fs::fcntl_add_seals(&new, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK)?;
+                slot.insert(new)
+            }
+        };
+        let descriptor = rustix::io::fcntl_dupfd_cloexec(placeholder, 0)?;
+        let stat = stat_descriptor(&descriptor)?;
+        let node = self.nodes.enter(Identity::of(&stat), Some((header.node, name)));
+        node.set_unwatchable();
+        self.nodes.keep(&node, descriptor);
+        self.nodes.unlinked(&node);
+        Ok((node, stat, Standing::default()))
+    }
+}
+
+/// Returns the cgroup version of a directory that is a group of the process, or an ancestor of one. Other
+/// groups keep home's values, for programs that monitor or manage them.
+fn version_of_own_group(directory: impl AsFd, pid: u32) -> Option<u8> {
+    let version = match rustix::fs::fstatfs(&directory).ok()?.f_type {
+        libc::CGROUP_SUPER_MAGIC => 1,
+        libc::CGROUP2_SUPER_MAGIC => 2,
+        _ => return None,
+    };
+    let path = rustix::fs::readlink(&*proc_path(&directory), Vec::new()).ok()?;
+    // Pid 0 is the helper that reopens the files of an arriving guest.
+    (pid == 0 || Groups::of(pid).contains(Path::new(OsStr::from_bytes(path.as_bytes())))).then_some(version)
+}

@@ -1,0 +1,69 @@
+//! Home pids above the node's `kernel.pid_max`.
+//!
+//! A guest has the pid of its deputy. Since Linux 6.14 each sandbox sets its own limit; before that, the
+//! limit applies to the whole machine. A node that may do so then raises it, as systemd does at boot, but
+//! only once a guest needs that, and only if the administrator has left it at the kernel's default.
+
+use std::fs;
+
+use tracing::warn;
+
+const SYSCTL: &str = "/proc/sys/kernel/pid_max";
+
+/// The highest value on 64-bit machines (`PID_MAX_LIMIT`).
+pub const LIMIT: u32 = 1 << 22;
+
+/// Handles `EINVAL` from creating a process with this pid. Returns whether the limit was raised, so that
+/// another attempt can succeed. The error tells the user what to change.
+pub fn make_room(pid: u32) -> Result<bool, String> {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let Ok(current) = read(SYSCTL).trim().parse::<u32>() else {
+        return Ok(false);
+    };
+    if !(current..LIMIT).contains(&pid) || is_per_namespace(&read("/proc/sys/kernel/osrelease")) {
+        return Ok(false);
+    }
+    if current == kernel_default(&read("/sys/devices/system/cpu/possible"))
+        && fs::write(SYSCTL, LIMIT.to_string()).is_ok()
+    {
+        warn!("raised kernel.pid_max from its default of {current} to {LIMIT} for a guest with pid {pid}");
+        return Ok(true);
+    }
+    Err(format!(
+        "pid {pid} exceeds the node's limit of {current}; run `sysctl kernel.pid_max={LIMIT}` on the node"
+    ))
+}
+
+fn is_per_namespace(release: &str) -> bool {
+    let mut numbers = release
+        .split(|letter: char| !letter.is_ascii_digit())
+        .map_while(|number| number.parse::<u32>().ok());
+    (numbers.next(), numbers.next()) >= (Some(6), Some(14))
+}
+
+/// Computes the limit that the kernel chooses at boot from its range of possible CPUs.
+fn kernel_default(possible: &str) -> u32 {
+    let last = possible
+        .trim()
+        .rsplit('-')
+        .next()
+        .and_then(|cpu| cpu.parse::<u16>().ok());
+    ((u32::from(last.unwrap_or(0)) + 1) * 1024).clamp(32_768, LIMIT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_defaults() {
+        assert_eq!(
+            ["0\n", "0-31\n", "0-127\n"].map(kernel_default),
+            [32_768, 32_768, 131_072]
+        );
+        assert_eq!(
+            ["5.19.0", "6.12.9-cloud", "6.14-rc1", "7.0"].map(is_per_namespace),
+            [false, false, true, true]
+        );
+    }
+}

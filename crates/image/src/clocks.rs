@@ -1,0 +1,113 @@
+//! `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, which must never go backwards for a process that moves.
+//!
+//! A target whose clocks are behind those of the process has two remedies: a time namespace, or
+//! keeping the process stopped until its own clocks have caught up.
+
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+const NS_PER_SECOND: i64 = 1_000_000_000;
+
+/// The clocks' names in `/proc/PID/timens_offsets`.
+const NAMES: [&str; 2] = ["monotonic", "boottime"];
+
+/// Readings or offsets of the monotonic and the boot-time clock, in nanoseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clocks(pub [i64; 2]);
+
+impl Clocks {
+    /// Largest difference between two machines that is attributed to the delay of a message.
+    pub const TOLERANCE: Duration = Duration::from_secs(3);
+
+    /// Reads the clocks of the calling process.
+    pub fn now() -> Self {
+        let times = [ClockId::Monotonic, ClockId::Boottime].map(clock_gettime);
+        Self(times.map(|time| nanoseconds(time.tv_sec, time.tv_nsec)))
+    }
+
+    /// Reads the clocks of the initial time namespace, to which all offsets refer.
+    pub fn of_kernel() -> Self {
+        let own = Self::offsets("self");
+        Self::now().minus(own)
+    }
+
+    /// Reads the clocks of another process.
+    pub fn of(pid: u32) -> Self {
+        Self::offsets(pid).plus(Self::of_kernel())
+    }
+
+    /// Returns the time namespace offsets of an entry of `/proc`, or zero if there are none.
+    pub fn offsets(process: impl std::fmt::Display) -> Self {
+        Self::parse(&std::fs::read_to_string(format!("/proc/{process}/timens_offsets")).unwrap_or_default())
+    }
+
+    fn parse(text: &str) -> Self {
+        let offset = |name: &str| {
+            let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+            let mut numbers = line.split_whitespace().map_while(|word| word.parse().ok());
+            Some(nanoseconds(numbers.next()?, numbers.next()?))
+        };
+        Self(NAMES.map(|name| offset(name).unwrap_or(0)))
+    }
+
+    /// Formats offsets for `/proc/PID/timens_offsets`.
+    pub fn to_text(self) -> String {
+        let line = |(name, ns): (&str, i64)| {
+            format!(
+                "{name} {} {}\n",
+                ns.div_euclid(NS_PER_SECOND),
+                ns.rem_euclid(NS_PER_SECOND)
+            )
+        };
+        NAMES.into_iter().zip(self.0).map(line).collect()
+    }
+
+    fn combine(self, other: Self, operation: fn(i64, i64) -> i64) -> Self {
+        Self([0, 1].map(|clock| operation(self.0[clock], other.0[clock])))
+    }
+
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, i64::saturating_add)
+    }
+
+    pub fn minus(self, other: Self) -> Self {
+        self.combine(other, i64::saturating_sub)
+    }
+
+    /// Returns the later reading of each clock.
+    pub fn later(self, other: Self) -> Self {
+        self.combine(other, i64::max)
+    }
+
+    /// Returns the time until both clocks have reached `other`.
+    pub fn lag_behind(self, other: Self) -> Duration {
+        Duration::from_nanos(other.minus(self).0.into_iter().fold(0, i64::max) as u64)
+    }
+}
+
+pub(crate) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
+    seconds.saturating_mul(NS_PER_SECOND).saturating_add(nanoseconds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offsets_round_trip() {
+        let mut state = 0x5eed_i64;
+        for round in 0..1000 {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let offsets = Clocks([state >> (2 + round % 60), -(state >> 20)]);
+            assert_eq!(Clocks::parse(&offsets.to_text()), offsets);
+        }
+    }
+
+    #[test]
+    fn the_clock_that_is_furthest_behind_determines_the_lag() {
+        assert_eq!(Clocks([5, 50]).lag_behind(Clocks([9, 20])).as_nanos(), 4);
+        assert_eq!(Clocks([5, 50]).lag_behind(Clocks([i64::MIN, 50])), Duration::ZERO);
+    }
+}

@@ -1,0 +1,42 @@
+//! Keeps the [clocks](crate::clocks) of a restored process from going backwards.
+
+use crate::arch::Call;
+use crate::clocks::Clocks;
+use crate::error::{Error, Step};
+use crate::restore::Restore;
+
+impl Restore {
+    /// Returns once the clocks of the process have reached those of its image.
+    ///
+    /// Must run while the process has one thread, which `setns` requires.
+    pub(super) fn restore_clocks(&mut self) -> Result<(), Error> {
+        let now = Clocks::of(self.leader.outer as u32);
+        let lag = now.lag_behind(self.image.clocks);
+        if lag <= Clocks::TOLERANCE {
+            std::thread::sleep(lag);
+            return Ok(());
+        }
+        let step = format!("advancing the monotonic clock by {} s", lag.as_secs());
+        if !self.may_unshare_time {
+            return Err(std::io::ErrorKind::PermissionDenied.into()).step(&step);
+        }
+        let (kind, path) = (libc::CLONE_NEWTIME as u64, self.layout.data());
+        self.write(path, b"/proc/self/ns/time_for_children\0", &step)?;
+        let mut call = |call| self.injector.must(&self.caller, &step, call);
+        call(Call::new(libc::SYS_unshare, [kind]))?;
+        let offsets = now.later(self.image.clocks).minus(Clocks::of_kernel());
+        std::fs::write(
+            format!("/proc/{}/timens_offsets", self.leader.outer),
+            offsets.to_text(),
+        )
+        .step(&step)?;
+        let namespace = call(Call::new(libc::SYS_openat, [libc::AT_FDCWD as u64, path, 0]))?;
+        call(Call::new(libc::SYS_setns, [namespace, kind]))?;
+        call(Call::new(libc::SYS_close, [namespace])).map(drop)
+    }
+
+    /// Lets the process enter a new time namespace if it needs one. A guest cannot make these calls.
+    pub fn allow_time_namespace(&mut self) {
+        self.may_unshare_time = true;
+    }
+}

@@ -1,0 +1,113 @@
+//! The cgroup files by which runtimes choose the size of their thread pools and heaps.
+//!
+//! A guest sees home's hierarchy, so the paths that it has found stay valid when it moves. Only the contents
+//! of these files are the node's, in the format of home's cgroup version. Home recognizes such a file when
+//! it is opened and puts its [code](LimitFile::code) into the reply; the node then answers the reads.
+
+use super::{Memory, UNLIMITED_V1};
+
+/// Period in which quotas are expressed.
+const PERIOD_US: u64 = 100_000;
+
+#[derive(Debug, Clone, Copy)]
+enum Value {
+    QuotaV1,
+    Period,
+    QuotaV2,
+    CpuList,
+    LimitV1,
+    LimitV2,
+    Usage,
+    Statistics,
+    /// The kernel's default, which hides home's setting.
+    Default(&'static str),
+}
+
+const FILES: [(&str, Value); 16] = [
+    ("cpu.cfs_quota_us", Value::QuotaV1),
+    ("cpu.cfs_period_us", Value::Period),
+    ("cpu.shares", Value::Default("1024")),
+    ("cpu.max", Value::QuotaV2),
+    ("cpu.weight", Value::Default("100")),
+    ("cpuset.cpus", Value::CpuList),
+    ("cpuset.effective_cpus", Value::CpuList),
+    ("cpuset.cpus.effective", Value::CpuList),
+    ("memory.limit_in_bytes", Value::LimitV1),
+    ("memory.memsw.limit_in_bytes", Value::LimitV1),
+    ("memory.usage_in_bytes", Value::Usage),
+    ("memory.memsw.usage_in_bytes", Value::Usage),
+    ("memory.max", Value::LimitV2),
+    ("memory.high", Value::Default("max")),
+    ("memory.current", Value::Usage),
+    ("memory.stat", Value::Statistics),
+];
+
+/// One of the files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct LimitFile(usize);
+
+impl LimitFile {
+    /// In the padding of a lookup's header: the node has this limit, so the file has to exist even if
+    /// home's group does not have the controller enabled.
+    pub const LOOKUP_REQUIRED: u16 = 1;
+
+    pub fn named(name: &[u8]) -> Option<Self> {
+        FILES
+            .iter()
+            .position(|(known, _)| known.as_bytes() == name)
+            .map(Self)
+    }
+
+    /// Returns the non-zero number that stands for the file in `OpenReply::backing`.
+    pub fn code(self) -> i32 {
+        self.0 as i32 + 1
+    }
+
+    pub fn from_code(code: i32) -> Option<Self> {
+        (0..FILES.len()).map(Self).find(|file| file.code() == code)
+    }
+
+    /// Returns whether a version 2 group needs the file in order to show these limits.
+    pub fn is_required(self, cpus: Option<f64>, memory: Option<Memory>) -> bool {
+        match FILES[self.0].0 {
+            "cpu.max" => cpus.is_some(),
+            "memory.max" | "memory.high" | "memory.current" | "memory.stat" => memory.is_some(),
+            _ => false,
+        }
+    }
+
+    /// Renders the file for a group of this machine with these limits.
+    pub fn contents(self, cpus: Option<f64>, memory: Option<Memory>) -> String {
+        let quota = cpus.map(|cpus| (cpus * PERIOD_US as f64).round() as u64);
+        let limit = memory.map(|memory| memory.limit_bytes);
+        let used = || memory.unwrap_or_else(crate::machine::physical_memory).used_bytes;
+        let or = |number: Option<u64>, none: &str| {
+            number.map_or_else(|| none.to_owned(), |number| number.to_string())
+        };
+        let text = match FILES[self.0].1 {
+            Value::QuotaV1 => or(quota, "-1"),
+            Value::Period => PERIOD_US.to_string(),
+            Value::QuotaV2 => format!("{} {PERIOD_US}", or(quota, "max")),
+            Value::CpuList => {
+                let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+                let list = status
+                    .lines()
+                    .find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+                list.unwrap_or_default().trim().to_owned()
+            }
+            Value::LimitV1 => limit.unwrap_or(UNLIMITED_V1).to_string(),
+            Value::LimitV2 => or(limit, "max"),
+            Value::Usage => used().to_string(),
+            // The keys of both versions. The usage excludes the page cache, so there is none to subtract.
+            Value::Statistics => format!(
+                "anon {0}\nfile 0\nrss {0}\ncache 0\nactive_file 0\ninactive_file 0\n\
+                 hierarchical_memory_limit {1}\nhierarchical_memsw_limit {1}\n\
+                 total_rss {0}\ntotal_cache 0\ntotal_active_file 0\ntotal_inactive_file 0",
+                used(),
+                limit.unwrap_or(UNLIMITED_V1)
+            ),
+            Value::Default(text) => text.to_owned(),
+        };
+        text + "\n"
+    }
+}

@@ -1,0 +1,48 @@
+//! Which shared file mappings bind a program of a spread job to home.
+
+/// What a guest is about to map. Replaces the address in the `mmap` call that the node sends home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mapped {
+    /// A POSIX semaphore or shared memory object.
+    IpcObject,
+    /// An ordinary file, which other processes may or may not map.
+    File,
+}
+
+/// Directories of statistics that every JVM and every Go tool maps, and on which no result depends.
+const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
+
+/// Classifies a `MAP_SHARED` mapping by a program with this name. `None` if it works on any machine.
+pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped> {
+    let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
+    // Linkers write their output through a mapping.
+    let is_linker =
+        program.starts_with("ld.") || ["ld", "lld", "rust-lld", "mold", "link"].contains(&program);
+    if is_linker || STATISTICS.into_iter().any(contains) {
+        return None;
+    }
+    match path.starts_with(b"/dev/shm/") {
+        true => Some(Mapped::IpcObject),
+        false => is_writable.then_some(Mapped::File),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caches_statistics_and_linker_output_do_not_bind() {
+        assert_eq!(
+            classify(b"/dev/shm/flag", false, "reader"),
+            Some(Mapped::IpcObject)
+        );
+        assert_eq!(classify(b"/src/db-shm", true, "sqlite3"), Some(Mapped::File));
+        assert_eq!(
+            classify(b"/usr/lib/gconv/gconv-modules.cache", false, "cc1"),
+            None
+        );
+        assert_eq!(classify(b"/tmp/hsperfdata_me/7", true, "javac"), None);
+        assert_eq!(classify(b"/src/a.out", true, "ld.gold"), None);
+    }
+}
