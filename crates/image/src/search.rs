@@ -10,7 +10,7 @@ pub fn find_words<'a, T>(
     test: impl Fn([u64; 2]) -> Option<T>,
 ) -> Option<T> {
     let unused = image.threads.iter().filter_map(|thread| {
-        let top = thread.registers.below_stack();
+        let top = thread.registers.stack_pointer();
         let stack = image
             .mappings
             .iter()

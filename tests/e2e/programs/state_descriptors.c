@@ -629,7 +629,7 @@ PROBE(IO_URING) {
     CALL(syscall(SYS_io_uring_enter, fd, 0, 0, 0, NULL, 0));
 }
 
-PROBE(UNKNOWN__userfaultfd) {
+PROBE(KERNEL_OBJECT) {
     int fd = OPTIONAL(syscall(SYS_userfaultfd, UFFD_USER_MODE_ONLY));
     move_here();
     CALL(ioctl(fd, UFFDIO_API, &(struct uffdio_api){.api = UFFD_API}));

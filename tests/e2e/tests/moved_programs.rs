@@ -25,6 +25,10 @@ if rest:
 open('enough', 'w').close()
 ";
 
+/// `to_node` moves a process that has started at home to the node where `wander` expects it.
+const TO_NODE: &str =
+    r#"to_node() { local on=${AF#*--on }; [ -z "$AF" ] || ${AF%% run*} move $p ${on%% *} > /dev/null; }"#;
+
 /// What programs in Python begin with.
 const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.path.exists('enough')\n";
 
@@ -40,8 +44,9 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
     for (file, text) in programs {
         setup += &format!("cat > {file} <<'END'\n{BEGIN}{text}\nEND\n");
     }
-    let script =
-        format!("export AF SEED={seed} PORT=7777; wander() {{ python3 wander.py $p {count} $1; }}; {script}");
+    let script = format!(
+        "export AF SEED={seed} PORT=7777; wander() {{ python3 wander.py $p {count} $1; }}; {TO_NODE}; {script}"
+    );
     let case = Case::home_bash(&script)
         .setup(&setup)
         .tools(&["python3", tool])
@@ -195,6 +200,47 @@ fn relocking() {
         wait $p; echo $?; rm noise gate gate2";
     let programs = [("relocking.py", RELOCKING), ("locked.py", LOCKED)];
     moved("relocking", "python3", script, &programs, (0, 0));
+}
+
+/// Locks a byte through a descriptor that it has twice and that a child inherits.
+const LOCK_HOLDER: &str = r"
+import fcntl, subprocess
+file = os.open('data', os.O_RDWR); os.dup(file); fcntl.lockf(file, fcntl.LOCK_EX, 1, 0)
+with subprocess.Popen('cat', stdin=subprocess.PIPE, pass_fds=[file]):
+    open('gate', 'w').close(); open('gate2').read()";
+
+/// Each route leaves the deputy with other descriptors of the file, and closing any of them would release the lock.
+#[test]
+fn lock_over_many_moves() {
+    let script = "echo text > data; mkfifo gate gate2; $AF python3 holder.py & p=$!; : < gate
+        for place in node2 node3 home node2 home; do ${AF:+${AF%% run*} move $p $place} > noise; python3 locked.py; done
+        : > gate2; wait $p; echo $?; python3 locked.py; rm noise gate gate2";
+    let programs = [("holder.py", LOCK_HOLDER), ("locked.py", LOCKED)];
+    moved("lock_over_many_moves", "python3", script, &programs, (0, 0));
+}
+
+/// Uses the buffers of inherited pipes, and looks up mount ids.
+const HOME_KERNEL: &str = r"
+import ctypes, struct
+libc, status = ctypes.CDLL(None), ctypes.create_string_buffer(256)
+for path in b'/', b'/proc', b'/dev/shm', b'/dev/null':
+    libc.statx(-100, path, 0, 0x1000, status); mount = '%d ' % struct.unpack_from('Q', status, 144)
+    print([line.split()[4] for line in open('/proc/self/mountinfo') if line.startswith(mount)], flush=True)
+data = ctypes.create_string_buffer(b'new '); vector = (ctypes.c_size_t * 2)(ctypes.addressof(data), 4)
+print(libc.tee(0, 1, 5, 0) if sys.argv[1] == 'tee' else libc.vmsplice(1, vector, 1, 0), input(), flush=True)
+# The pipe refers to the buffer, which must not be freed.
+os._exit(0)";
+
+#[test]
+fn pipe_buffers_and_mount_ids() {
+    let script = "for call in tee vmsplice; do echo text | ${AF/ --stay/} python3 calls.py $call | cat; done";
+    moved(
+        "pipe_buffers_and_mount_ids",
+        "python3",
+        script,
+        &[("calls.py", HOME_KERNEL)],
+        (0, 0),
+    );
 }
 
 /// A master and its workers, which share memory and go together.
@@ -372,6 +418,72 @@ fn node_js() {
         &format!("cat > server.js <<'END'\n{server}\nEND\n:"),
         "node server.js",
     );
+}
+
+/// Five clients that reconnect all the time, so that the server registers new sockets after each move.
+const RECONNECTING_CLIENTS: &str = r"
+import socket
+def client():
+    while True:
+        is_last = not goes_on()
+        with socket.create_connection(('127.0.0.1', int(os.environ['PORT']))) as s, s.makefile('rb') as f:
+            for i in range(1, 26):
+                s.sendall(b'word\n'); assert f.readline() == b'word %d\n' % i
+        if is_last: return os.write(1, b'served\n')
+for _ in range(5): threading.Thread(target=client).start()";
+
+/// One server starts at home and one on a node, so the runtime's descriptors are home's in one and the node's in the other.
+#[test]
+fn tokio() {
+    let server = env!("CARGO_BIN_EXE_tokio-server");
+    let script = format!(
+        "for start in '' \"$AF\"; do
+            $start '{server}' > log & p=$!; until grep -qs ready log; do sleep 0.05; done
+            [ -n \"$start\" ] || to_node
+            python3 clients.py & c=$!; wander; wait $c; kill $p; wait $p; echo $?; rm log enough
+        done"
+    );
+    moved(
+        "tokio",
+        "printf",
+        &script,
+        &[("clients.py", RECONNECTING_CLIENTS)],
+        (4, 200),
+    );
+}
+
+/// The server starts at home and writes to the master side of its pane's terminal.
+#[test]
+fn tmux() {
+    let script = "t() { tmux -S socket -f /dev/null \"$@\"; }
+        tmux -S socket -f /dev/null -D & p=$!; until t -N has 2>&1 | grep -q 'no current'; do sleep 0.02; done
+        t new -d 'tee typed | sed -u s/^/got/'; to_node
+        { for ((i = 1; ; i++)); do
+            t send $i Enter; until t capturep -p | grep -qx got$i; do sleep 0.01; done
+            [ ! -e enough ] || break
+        done; t send last Enter; until grep -q last typed; do sleep 0.01; done; { seq $i; echo last; } | cmp - typed; echo $?; } & c=$!
+        wander; wait $c; t kill-server; wait $p; echo $?; rm -f typed socket";
+    moved("tmux", "tmux", script, &[], (5, 200));
+}
+
+/// Reads slowly and leaves the end unread until the last move, so that the writer is moved in the middle of its work.
+const SLOW_READER: &str = r"
+import time
+names = []
+for name in sys.stdin:
+    names.append(name)
+    if len(names) == 1: open('begun', 'w').close()
+    if goes_on(): time.sleep(0.001)
+    while len(names) > 1500 and goes_on(): time.sleep(0.01)
+print(len(names), len(set(names)))";
+
+/// `find` compares device numbers when it climbs out of a deep directory, and with `-xdev` when it enters one.
+#[test]
+fn find() {
+    let script = "for top in $(seq 20); do d=tree/$top/a/b/c/d/e/f/g; mkdir -p $d; seq -f $d/%0200g 100 | xargs touch; done
+        mkfifo names; find tree -xdev > names & p=$!; python3 reader.py < names & c=$!
+        until [ -e begun ]; do sleep 0.02; done; to_node; wander; wait $c; wait $p; echo $?; rm -r tree names";
+    moved("find", "find", script, &[("reader.py", SLOW_READER)], (5, 100));
 }
 
 /// Its threads must keep their ids.

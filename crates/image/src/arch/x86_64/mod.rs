@@ -156,6 +156,11 @@ impl Registers {
         }
     }
 
+    /// The top of the stack.
+    pub fn stack_pointer(&self) -> u64 {
+        self.rsp
+    }
+
     /// The highest address below the program's stack that nothing uses, aligned.
     pub fn below_stack(&self) -> u64 {
         self.rsp.wrapping_sub(RED_ZONE_BYTES) & !15
