@@ -128,10 +128,12 @@ fn a_hostile_node_loses_its_session() {
         (
             // The same message again, as somebody would who has heard it.
             |node, pid| {
+                let operations = afield_link::control::HOME_INTERFACE.operations;
+                let unsupported = operations.iter().position(|row| row.name == "unsupported");
                 let message = Envelope::Notice {
                     binding: 0,
                     number: 77,
-                    operation: 9,
+                    operation: unsupported.unwrap() as u16,
                     arguments: &wire::encode(&(pid, 101u32, 1i32)).unwrap(),
                 };
                 for _ in 0..2 {
