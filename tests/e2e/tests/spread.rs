@@ -1,11 +1,12 @@
 //! Jobs at home whose programs go to nodes: `afield run --spread`.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
 use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, modes, need, user_cases};
+
+use crate::limits::Limit;
 
 /// Runs what follows `$S` spread over the mode's node, or natively. `burn N`, `awk` and compilers go there as soon as it is connected.
 fn spread(script: &str) -> Case {
@@ -393,43 +394,11 @@ fn long_programs_move_to_a_free_node() {
     arena.expect_clean();
 }
 
-/// A control group with a part of a CPU, removed when dropped.
-struct Limit(PathBuf);
-
-impl Limit {
-    /// `None` if this machine does not let anybody do that here.
-    fn new(name: &str, percent: u32) -> Option<Self> {
-        let name = format!("afield-e2e-{}-{name}", std::process::id());
-        let versions = [
-            ("/sys/fs/cgroup/cpu", "cpu.cfs_quota_us", format!("{percent}000")),
-            ("/sys/fs/cgroup", "cpu.max", format!("{percent}000 100000")),
-        ];
-        versions.into_iter().find_map(|(place, file, limit)| {
-            let group = Path::new(place).join(&name);
-            fs::create_dir(&group).ok()?;
-            let group = Self(group);
-            fs::write(group.0.join(file), limit).ok()?;
-            Some(group)
-        })
-    }
-
-    fn processes(&self) -> PathBuf {
-        self.0.join("cgroup.procs")
-    }
-}
-
-impl Drop for Limit {
-    fn drop(&mut self) {
-        // The kernel refuses as long as somebody is in it; an empty group does no harm.
-        let _ = fs::remove_dir(&self.0);
-    }
-}
-
 /// The last program computes on a slow node, and home has nothing to do any more: it comes home, and nobody notices.
 #[test]
 #[ignore = "long run"]
 fn a_long_program_comes_home_from_a_slow_node() {
-    let (Some(home), Some(node)) = (Limit::new("home", 90), Limit::new("node", 25)) else {
+    let (Some(home), Some(node)) = (Limit::cpu("home", 90), Limit::cpu("node", 25)) else {
         println!("no control groups here");
         return;
     };

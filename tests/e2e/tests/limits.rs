@@ -1,0 +1,213 @@
+//! Clocks, control groups and CPU affinity, which differ between home and a node.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place, need};
+
+fn arena(user: bool) -> Option<Arena> {
+    let mode = Mode {
+        place: Place::Tcp,
+        user,
+    };
+    mode.is_wanted("limits").then(|| {
+        let mut arena = Arena::new(mode);
+        arena.start_node();
+        arena
+    })
+}
+
+/// Runs a script at home with `afield` and the test programs on its path, and returns its output.
+pub fn output(arena: &Arena, script: &str) -> String {
+    let mut job = Job::new(Duration::from_secs(180));
+    let script = format!("PATH={}:$PATH\n{script}", arena.bin().display());
+    job.arguments = vec!["bash".into(), "-c".into(), script.into()];
+    let outcome = arena.run(&job);
+    eprint!("{}", outcome.message());
+    outcome.expect_exit(0);
+    outcome.output()
+}
+
+/// Moves `programs/suspended.c` along a route. Returns the errors of the moves and the program's output.
+fn after_suspension(arguments: &str, route: &str) -> Option<String> {
+    let mut arena = arena(false)?;
+    arena.install_program("suspended");
+    let script = format!(
+        "unshare -T --monotonic 100000 --boottime 100000 suspended {arguments} > out & p=$!
+         until [ -s out ]; do sleep 0.02; done
+         for to in {route}; do afield move $p $to > log 2>&1 || cat log; done
+         touch enough; wait $p; cat out"
+    );
+    let text = output(&arena, &script);
+    arena.expect_clean();
+    Some(text)
+}
+
+#[test]
+fn clocks_never_go_back_on_any_route() {
+    let Some(text) = after_suspension("5000", "node embedded home node home") else {
+        return;
+    };
+    assert_eq!(text, "begun\nended\n");
+}
+
+#[test]
+fn an_unprivileged_process_waits_for_homes_clock() {
+    let Some(text) = after_suspension("8 unprivileged", "node home") else {
+        return;
+    };
+    assert_eq!(text, "begun\nended\n");
+}
+
+#[test]
+fn a_long_pause_is_refused() {
+    let Some(text) = after_suspension("5000 unprivileged", "node home") else {
+        return;
+    };
+    assert!(
+        text.contains("s ahead of home's") && text.ends_with("\nbegun\nended\n"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_pause_does_not_hold_up_a_drain() {
+    let Some(mut arena) = arena(false) else { return };
+    arena.install_program("suspended");
+    let script = format!(
+        "set -e; for i in 1 2; do
+             unshare -T --monotonic 100000 --boottime 100000 suspended 5000 unprivileged > $i &
+             until [ -s $i ]; do sleep 0.02; done; afield move $! node >&2
+         done
+         kill {0}; while ps -o stat= {0} | grep -qv Z; do sleep 0.02; done
+         for p in $(jobs -p); do basename $(readlink /proc/$p/exe); kill -9 $p; done; wait",
+        arena.node_pid().unwrap()
+    );
+    assert_eq!(output(&arena, &script), "suspended\nsuspended\n");
+    arena.expect_clean();
+}
+
+#[test]
+fn each_job_starts_with_homes_current_clock() {
+    let Some(mut arena) = arena(false) else { return };
+    let script = "afield run --on node true
+        for offset in 5000 0 9000; do
+            unshare -Tf --boottime $offset sh -c 'cat /proc/uptime; afield run --on node cat /proc/uptime; cat /proc/uptime' |
+                awk '{ t[NR] = $1 } END { print NR, t[1] <= t[2], t[2] <= t[3] }'
+        done";
+    assert_eq!(output(&arena, script), "3 1 1\n".repeat(3));
+    arena.expect_clean();
+}
+
+#[test]
+fn taskset_limits_the_number_of_cpus_across_moves() {
+    let Some(mut arena) = arena(true).filter(|_| need("taskset", "taskset")) else {
+        return;
+    };
+    let script = r#"cpu=$(taskset -cp $$ | grep -o '[0-9]*$'); mkfifo ask answer
+        for prefix in "taskset -c $cpu afield run --on node" "afield run --on node taskset -c $cpu" "afield run --on node"; do
+            $prefix sh -c 'while read x; do nproc; done' < ask > answer & p=$!
+            exec 3> ask 4< answer
+            for to in '' embedded home node; do
+                [ -z "$to" ] || afield move $p $to >&2 3>&- || exit
+                echo >&3; read count <&4; echo $count
+            done
+            exec 3>&- 4<&-; wait $p
+        done"#;
+    assert_eq!(
+        output(&arena, script),
+        "1\n".repeat(8) + &output(&arena, "nproc").repeat(4)
+    );
+    arena.expect_clean();
+}
+
+/// A control group with one limit, removed when dropped.
+pub struct Limit(PathBuf);
+
+impl Limit {
+    /// `None` if this machine does not allow it.
+    pub fn cpu(name: &str, percent: u32) -> Option<Self> {
+        Self::new(
+            name,
+            "cpu",
+            ["cpu.cfs_quota_us", "cpu.max"],
+            u64::from(percent) * 1000,
+        )
+    }
+
+    fn memory(name: &str, bytes: u64) -> Option<Self> {
+        Self::new(name, "memory", ["memory.limit_in_bytes", "memory.max"], bytes)
+    }
+
+    fn new(name: &str, controller: &str, files: [&str; 2], limit: u64) -> Option<Self> {
+        let name = format!("afield-e2e-{}-{name}", std::process::id());
+        // Version 1 allows a group below the test's own, whose limits then still apply.
+        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let own = groups
+            .lines()
+            .find_map(|line| line.split_once(&format!(":{controller}:")));
+        let parents = [
+            format!("{controller}{}", own.map_or("", |(_, path)| path)),
+            String::new(),
+        ];
+        parents.iter().zip(files).find_map(|(parent, file)| {
+            let group = Path::new("/sys/fs/cgroup").join(parent).join(&name);
+            fs::create_dir_all(group.parent()?.join("cgroup.procs").exists().then_some(&group)?).ok()?;
+            let group = Self(group);
+            fs::write(group.0.join(file), limit.to_string()).ok()?;
+            Some(group)
+        })
+    }
+
+    pub fn processes(&self) -> PathBuf {
+        self.0.join("cgroup.procs")
+    }
+}
+
+impl Drop for Limit {
+    fn drop(&mut self) {
+        // The kernel refuses while a process is in it; an empty group does no harm.
+        let _ = fs::remove_dir(&self.0);
+    }
+}
+
+#[test]
+fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
+    const MEMORY: u64 = 900 << 20;
+    let (Some(cpu), Some(memory)) = (Limit::cpu("small", 100), Limit::memory("small", MEMORY)) else {
+        return println!("SKIP limits: control groups cannot be created");
+    };
+    let Some(mut arena) = arena(false).filter(|_| need("limits", "java")) else {
+        return;
+    };
+    arena.start_more_nodes(1);
+    let mut enter = String::new();
+    for group in [&cpu, &memory] {
+        fs::write(group.processes(), arena.node_pids()[0].to_string()).unwrap();
+        enter += &format!("echo $$ > {}; ", group.processes().display());
+    }
+    let java = |prefix: &str| {
+        let sizes =
+            "java -XX:+UseG1GC -XX:+PrintFlagsFinal -version | grep -Ew 'MaxHeapSize|ParallelGCThreads'";
+        output(&arena, &format!("{prefix} {sizes}"))
+    };
+    let (free, limited) = (java(""), java(&enter));
+    assert_ne!(free, limited);
+    assert_eq!(java("afield run --on node --"), limited);
+    assert_eq!(java(&format!("{enter} afield run --on node2 --")), free);
+
+    // Home's version 2 group need not have the controllers. Go keeps `cpu.max` open, also across moves.
+    let script = r#"cd $(findmnt -fnt cgroup2 -o TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)
+        afield run --on node -- sh -ec 'cat cpu.max memory.max; exec 3< cpu.max; echo $$; exec sleep 1000' |
+            { read a; read b; read p; echo $a $b; afield move $p node2 >&2 && afield move $p home >&2 && echo moved; kill $p; }"#;
+    assert_eq!(output(&arena, script), format!("100000 100000 {MEMORY}\nmoved\n"));
+
+    let nodes: Vec<serde_json::Value> = serde_json::from_str(&output(&arena, "afield nodes --json")).unwrap();
+    let node = nodes.iter().find(|node| node["name"] == "node").unwrap();
+    assert!(
+        (1..=MEMORY).contains(&node["memory_bytes_free"].as_u64().unwrap()),
+        "{node}"
+    );
+    arena.expect_clean();
+}

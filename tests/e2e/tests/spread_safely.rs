@@ -1,0 +1,184 @@
+//! Programs that share memory, build servers and `time` below `afield run --spread`.
+
+use afield_e2e::{Arena, Mode, Place, need};
+
+use crate::limits::output;
+
+/// `sent NAME COMMAND…` repeats a command until a program of that name has started on a node, which
+/// takes part only once it is connected and while it has room. Prints each distinct line of output once.
+const FUNCTIONS: &str = r#"
+set -eo pipefail
+starts() { afield log | grep -E ' start +[0-9]+ on ' | grep -cw -- "$1" || :; }
+sent() {
+    local before=$(starts $1)
+    while "${@:2}" || exit; [ $(starts $1) = $before ]; do :; done | awk '!seen[$0]++'
+}
+export -f starts sent
+spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent afield run --spread bash -eo pipefail -c "$2"; }
+"#;
+
+fn check(tools: &[&'static str], script: &str, expected: &str) {
+    let mode = Mode {
+        place: Place::Tcp,
+        user: true,
+    };
+    if !mode.is_wanted("spread_safely") || !tools.iter().all(|tool| need("spread_safely", tool)) {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena.start_more_nodes(1);
+    arena.install_program("rendezvous");
+    assert_eq!(output(&arena, &format!("{FUNCTIONS}{script}")), expected);
+    arena.expect_clean();
+}
+
+#[test]
+fn sharers_come_home_and_are_remembered() {
+    let script = r#"cp $(which rendezvous) worker
+        spread worker 'for kind in file posix memfd sysv; do sent worker rendezvous $kind; done'
+        before=$(starts worker)
+        spread worker,true 'sent true /bin/true; for kind in file posix memfd sysv; do rendezvous $kind; done'
+        [ $(starts worker) = $before ]"#;
+    check(
+        &[],
+        script,
+        &"file 3000000\nposix 3000000\nmemfd 3000000\nsysv 3000000\n".repeat(2),
+    );
+}
+
+#[test]
+fn a_preloaded_library_is_not_held_against_the_program() {
+    let script = r#"cp $(which rendezvous) worker
+        spread worker 'sent worker env LD_PRELOAD=libm.so.6 rendezvous sysv'
+        spread worker 'sent worker rendezvous sysv'"#;
+    check(&[], script, &"sysv 3000000\n".repeat(2));
+}
+
+/// Runs `pool.py METHOD`, first with the main program at home and then with that sent to a node, too.
+fn python(method: &str) {
+    const SETUP: &str = r#"ln -s /usr/bin/python3 parent; cat > pool.py <<'END'
+import multiprocessing, sys
+sys.executable = '/usr/bin/python3'
+def total(n): return sum(range(n))
+if __name__ == '__main__':
+    if sys.argv[1] == 'joblib':
+        import joblib
+        print(sum(joblib.Parallel(2)(joblib.delayed(total)(50000) for _ in range(40))))
+    else:
+        with multiprocessing.get_context(sys.argv[1]).Pool(2) as pool: print(sum(pool.map(total, [50000] * 40, 1)))
+END
+"#;
+    // Forked workers execute nothing that could be sent.
+    let repeat = if method == "fork" { "" } else { "sent python3" };
+    let script = format!(
+        "{SETUP}spread python3 '{repeat} ./parent pool.py {method}; sent pool.py /usr/bin/python3 pool.py {method}'"
+    );
+    check(&["python3"], &script, &"49999000000\n".repeat(2));
+}
+
+#[test]
+fn python_fork() {
+    python("fork");
+}
+
+#[test]
+fn python_spawn() {
+    python("spawn");
+}
+
+#[test]
+fn python_forkserver() {
+    python("forkserver");
+}
+
+#[test]
+#[ignore = "long run"]
+fn joblib() {
+    python("joblib");
+}
+
+#[test]
+#[ignore = "long run"]
+fn mpirun() {
+    let script = r#"cat > rank.c <<'END'
+#include <mpi.h>
+#include <stdio.h>
+int main(void) {
+    int rank, sum = 1;
+    MPI_Init(NULL, NULL);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    for (int i = 0; i < 20; i++) MPI_Allreduce(MPI_IN_PLACE, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
+    if (rank == 0) printf("%d\n", sum);
+    return MPI_Finalize();
+}
+END
+        mpicc rank.c -o rank
+        spread rank 'sent rank env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank'
+        spread mpirun 'sent mpirun env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank'"#;
+    check(&["mpirun", "mpicc"], script, &"1048576\n".repeat(2));
+}
+
+#[test]
+fn fakeroot() {
+    let script = r#"echo 'touch f; chown 12:34 f; stat -c %u/%g f' > script
+        spread true,chown,stat 'sent true /bin/true; fakeroot sh script'
+        spread fakeroot 'sent fakeroot fakeroot sh script'"#;
+    check(&["fakeroot"], script, &"12/34\n".repeat(2));
+}
+
+#[test]
+fn dpkg_buildpackage() {
+    let script = r#"mkdir -p p/debian; cd p
+        echo 'int main(void) { return 0; }' > a.c
+        printf 'Source: aa\nMaintainer: A <a@example.org>\nRules-Requires-Root: binary-targets\n\nPackage: aa\nArchitecture: any\nDescription: a\n' > debian/control
+        printf 'aa (1) unstable; urgency=low\n\n  * First.\n\n -- A <a@example.org>  Mon, 01 Jan 2024 00:00:00 +0000\n' > debian/changelog
+        cat > debian/rules <<'END'
+#!/usr/bin/make -f
+clean:; rm -rf a debian/tmp
+build:; gcc a.c -o a
+binary:; install -D -o 12 -g 34 a debian/tmp/usr/bin/a; mkdir debian/tmp/DEBIAN; dpkg-gencontrol; dpkg-deb -b debian/tmp ..
+END
+        chmod +x debian/rules
+        dpkg-buildpackage -b -d -uc >&2; mv ../aa_1_*.deb ../native
+        spread cc1,install,tar,dpkg-deb 'sent cc1 dpkg-buildpackage -b -d -uc >&2'
+        cmp ../native ../aa_1_*.deb
+        dpkg-deb --fsys-tarfile ../native | tar tv --numeric-owner ./usr/bin/a | cut -d' ' -f2"#;
+    check(&["dpkg-buildpackage", "fakeroot", "gcc"], script, "12/34\n");
+}
+
+#[test]
+fn a_build_server_serves_later_jobs() {
+    let script = r#"export SCCACHE_DIR=$PWD/cache SCCACHE_CONF=$PWD/none SCCACHE_RECACHE=1
+        echo 'int a;' > a.c
+        for build in 1 2 3; do
+            spread cc1 'sent cc1 sccache gcc -c a.c' 2>&1; rm a.o
+            sccache gcc -c a.c; rm a.o
+        done
+        stop() { sccache --stop-server >&2; while ss -Hltn sport = 4226 | grep -q .; do sleep 0.02; done; }
+        stop; sccache --start-server >&2
+        spread cc1 'sccache gcc -c a.c; sccache gcc -c a.c' 2>&1 | grep -c 'started outside.*sccache --stop-server'
+        stop"#;
+    check(&["sccache", "gcc", "ss"], script, "1\n");
+}
+
+/// The program measures itself, so the bounds hold on any machine.
+#[test]
+fn time_includes_what_was_used_on_nodes() {
+    let script = r#"cat > burn.py <<'END'
+import time
+memory = b'x' * (100 << 20)
+while time.process_time() < 0.5: pass
+END
+        gnu() { /usr/bin/time -f '%U %S %M' "$@" 2>&1 | awk '{ print "wait4", ($1 + $2 > 0.45), ($3 > 100000) }'; }
+        keyword() { TIMEFORMAT='%U %S'; { time "$@"; time /bin/true; } 2>&1 | awk '{ print "getrusage", NR, ($1 + $2 > 0.45) }'; }
+        export -f gnu keyword
+        spread python3 'for how in gnu keyword; do
+            sent python3 $how /usr/bin/python3 burn.py; sent python3 $how bash -c "(/usr/bin/python3 burn.py; :); :"
+        done'"#;
+    check(
+        &["time", "python3"],
+        script,
+        &("wait4 1 1\n".repeat(2) + &"getrusage 1 1\ngetrusage 2 0\n".repeat(2)),
+    );
+}
