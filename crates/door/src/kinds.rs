@@ -68,6 +68,10 @@ impl Door {
 
     /// `tee` and `vmsplice`, which only the kernel that has the pipe can execute.
     pub(super) fn use_pipe_buffers(&mut self, call: &Notified) -> Result<Verdict, i32> {
+        // With nothing to transfer they succeed on any file.
+        if call.arguments[2] == 0 {
+            return Ok(EXECUTE);
+        }
         let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
         let Some(handle) = numbers
             .iter()
