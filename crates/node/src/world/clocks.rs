@@ -4,9 +4,8 @@
 //! change. So init compares clocks before it creates a guest, and creates a new namespace if they differ.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::fs::FileExt;
 
 use afield_image::Clocks;
 
@@ -40,7 +39,7 @@ impl ChildClocks {
             return Ok(());
         }
         namespaces::unshare(libc::CLONE_NEWTIME)?;
-        self.file.write_all_at(offsets.to_text().as_bytes(), 0)?;
+        self.file.write_all(offsets.to_text().as_bytes())?;
         self.child_offsets = offsets;
         Ok(())
     }
