@@ -417,6 +417,7 @@ fn ask(
         files: Vec::new(),
         executable: 0,
         present: None,
+        system_v: crate::system_v::list(injector, &leader, scratch.results)?,
         bindings: Vec::new(),
         memory,
         vdso: Vec::new(),

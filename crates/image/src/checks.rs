@@ -38,7 +38,9 @@ pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), 
 /// Checks what only the thread itself can query.
 pub(crate) fn by_injection(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
     let policy = injector.call(caller, Call::new(libc::SYS_sched_getscheduler, [0]))? as i32;
-    if [libc::SCHED_FIFO, libc::SCHED_RR, libc::SCHED_DEADLINE].contains(&(policy & !libc::SCHED_RESET_ON_FORK)) {
+    if [libc::SCHED_FIFO, libc::SCHED_RR, libc::SCHED_DEADLINE]
+        .contains(&(policy & !libc::SCHED_RESET_ON_FORK))
+    {
         return Err(Refusal::state(rows::REAL_TIME, ""));
     }
     arch::check_thread(injector, caller, scratch)

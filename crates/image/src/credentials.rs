@@ -46,7 +46,12 @@ impl Ids {
     }
 
     /// Sets a guest's ids. Its capabilities in the sandbox do not depend on them.
-    pub(crate) fn restore(&self, injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
+    pub(crate) fn restore(
+        &self,
+        injector: &mut Injector,
+        caller: &Caller,
+        scratch: u64,
+    ) -> Result<(), Error> {
         if [self.users, self.groups].iter().all(|ids| *ids == [ids[0]; 4]) {
             // The process was created with them, and `execve` has changed nothing.
             return Ok(());
@@ -63,8 +68,14 @@ impl Ids {
         let [users @ .., file_user] = self.users.map(u64::from);
         let [groups @ .., file_group] = self.groups.map(u64::from);
         [
-            [Call::new(libc::SYS_setresgid, groups), Call::new(libc::SYS_setresuid, users)],
-            [Call::new(libc::SYS_setfsgid, [file_group]), Call::new(libc::SYS_setfsuid, [file_user])],
+            [
+                Call::new(libc::SYS_setresgid, groups),
+                Call::new(libc::SYS_setresuid, users),
+            ],
+            [
+                Call::new(libc::SYS_setfsgid, [file_group]),
+                Call::new(libc::SYS_setfsuid, [file_user]),
+            ],
         ]
     }
 }
@@ -93,7 +104,12 @@ impl Privileges {
     fn parse(status: &str) -> Option<Self> {
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
         let set = |name| u64::from_str_radix(field(name)?.trim(), 16).ok();
-        let ids = |name| -> Option<Vec<u32>> { field(name)?.split_whitespace().map(|id| id.parse().ok()).collect() };
+        let ids = |name| -> Option<Vec<u32>> {
+            field(name)?
+                .split_whitespace()
+                .map(|id| id.parse().ok())
+                .collect()
+        };
         Some(Self {
             ids: Ids {
                 users: ids("Uid:")?.try_into().ok()?,
@@ -139,7 +155,8 @@ impl Credentials {
                 privileges,
                 secure_bits: rustix::thread::capabilities_secure_bits()?.bits(),
                 no_new_privileges: rustix::thread::no_new_privs()?,
-                death_signal: rustix::process::parent_process_death_signal()?.map_or(0, |signal| signal.as_raw() as u32),
+                death_signal: rustix::process::parent_process_death_signal()?
+                    .map_or(0, |signal| signal.as_raw() as u32),
             })
         };
         read().step(STEP)
@@ -178,20 +195,31 @@ impl Credentials {
             let detail = format!("permitted capabilities {lost:#x}");
             return Err(Refusal::state(rows::PRIVILEGES_LOST_ON_EXEC, detail));
         }
-        for (kind, ids, capability) in [("user", users, CapabilitySet::SETUID), ("group", groups, CapabilitySet::SETGID)] {
+        for (kind, ids, capability) in [
+            ("user", users, CapabilitySet::SETUID),
+            ("group", groups, CapabilitySet::SETGID),
+        ] {
             // With `no_new_privs` the kernel may also reset the effective id.
             let kept = &ids[..if self.no_new_privileges { 1 } else { 2 }];
             if permitted & capability.bits() == 0
                 && let Some(id) = ids.iter().find(|id| !kept.contains(id))
             {
-                return Err(Refusal::state(rows::PRIVILEGES_LOST_ON_EXEC, format!("{kind} id {id}")));
+                return Err(Refusal::state(
+                    rows::PRIVILEGES_LOST_ON_EXEC,
+                    format!("{kind} id {id}"),
+                ));
             }
         }
         Ok(())
     }
 
     /// Restores them in a thread after `execve`, using 64 bytes at `scratch`.
-    pub(crate) fn restore(&self, injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
+    pub(crate) fn restore(
+        &self,
+        injector: &mut Injector,
+        caller: &Caller,
+        scratch: u64,
+    ) -> Result<(), Error> {
         let (wanted, present) = (&self.privileges, Privileges::of(caller.tid)?);
         let mut calls = Vec::new();
         if present != *wanted {
@@ -203,9 +231,15 @@ impl Credentials {
             // Leaving user id 0 has cleared the effective set.
             calls.push(raise);
             calls.extend(file_ids);
-            calls.push(capset(caller, scratch + 32, [wanted.effective, wanted.permitted, wanted.inheritable])?);
+            calls.push(capset(
+                caller,
+                scratch + 32,
+                [wanted.effective, wanted.permitted, wanted.inheritable],
+            )?);
             let ambient = (0..64).filter(|bit| wanted.ambient >> bit & 1 != 0);
-            calls.extend(ambient.map(|bit| prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE as u64, bit)));
+            calls.extend(
+                ambient.map(|bit| prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE as u64, bit)),
+            );
         }
         let keeps = self.secure_bits & SECBIT_KEEP_CAPS != 0;
         calls.push(prctl(libc::PR_SET_KEEPCAPS, keeps.into(), 0));
@@ -224,5 +258,8 @@ fn capset(caller: &Caller, place: u64, sets: [u64; 3]) -> Result<Call, Error> {
     const HEADER: [u32; 2] = [0x2008_0522, 0];
     let data = [0, 32].map(|shift| sets.map(|set| (set >> shift) as u32));
     memory::write(caller.tid, place, &[HEADER.as_bytes(), data.as_bytes()].concat()).step(STEP)?;
-    Ok(Call::new(libc::SYS_capset, [place, place + size_of_val(&HEADER) as u64]))
+    Ok(Call::new(
+        libc::SYS_capset,
+        [place, place + size_of_val(&HEADER) as u64],
+    ))
 }

@@ -27,8 +27,8 @@ pub enum Refusal {
     #[error("{}", KERNEL_MEMORY.refusal(.what))]
     KernelMemory { what: &'static str },
     /// It shares memory by an identifier that others may attach to.
-    #[error("it has attached System V shared memory ({path})")]
-    SharedSegment { path: String },
+    #[error("{}", afield_abi::state::shared::SYSTEM_V.refusal(format_args!("shared memory segment {id}")))]
+    SharedSegment { id: u64 },
     /// A thread uses registers that the target's processor has not.
     #[error("the target's processor lacks part {part} of the extended registers, which a thread uses")]
     ExtendedState { part: u8 },

@@ -89,6 +89,8 @@ pub struct Image {
     pub dumpable: bool,
     /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture`] adds it.
     pub bindings: Vec<crate::Binding>,
+    /// The System V objects that it could use. They are not restored.
+    pub system_v: Vec<crate::IpcObject>,
     /// Its threads, the first one first.
     pub threads: Vec<Thread>,
 }

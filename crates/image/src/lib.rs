@@ -36,6 +36,7 @@ mod reuse;
 mod search;
 mod settings;
 pub mod sys;
+mod system_v;
 mod tracking;
 mod waits;
 
@@ -59,5 +60,6 @@ pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON};
 pub use search::find_words;
 pub use settings::{NodePriorities, OwnPriorities};
 pub use sys::memory::Span;
+pub use system_v::{IpcKind, IpcObject};
 pub use tracking::Tracking;
 pub use waits::Sleepers;

@@ -242,8 +242,7 @@ fn shown_by(head: &Head<'_>, shared: bool) -> Result<Shown, Refusal> {
         return refuse("memory of a kernel object");
     }
     if text.starts_with("/SYSV") {
-        let path = text.into_owned();
-        return Err(Refusal::SharedSegment { path });
+        return Err(Refusal::SharedSegment { id: head.inode });
     }
     file(bare.starts_with(b"/memfd:") && bare.len() != head.path.len())
 }

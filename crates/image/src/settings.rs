@@ -66,12 +66,21 @@ fn write_file(tid: i32, name: &str, value: i64) -> io::Result<()> {
 pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) -> Result<Settings, Error> {
     let speculation = |which: i32| prctl(libc::PR_GET_SPECULATION_CTRL, which as u64, 0);
     let mut queries = vec![
-        (Setting::Personality, Call::new(libc::SYS_personality, [u32::MAX.into()])),
+        (
+            Setting::Personality,
+            Call::new(libc::SYS_personality, [u32::MAX.into()]),
+        ),
         (Setting::TimerSlack, prctl(libc::PR_GET_TIMERSLACK, 0, 0)),
         (Setting::MachineCheckKill, prctl(libc::PR_MCE_KILL_GET, 0, 0)),
         (Setting::StoreBypass, speculation(libc::PR_SPEC_STORE_BYPASS)),
-        (Setting::IndirectBranch, speculation(libc::PR_SPEC_INDIRECT_BRANCH)),
-        (Setting::IoPriority, Call::new(libc::SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0])),
+        (
+            Setting::IndirectBranch,
+            speculation(libc::PR_SPEC_INDIRECT_BRANCH),
+        ),
+        (
+            Setting::IoPriority,
+            Call::new(libc::SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0]),
+        ),
         (Setting::Nice, Call::new(libc::SYS_getpriority, [0, 0])),
         (Setting::Policy, Call::new(libc::SYS_sched_getscheduler, [0])),
     ];
@@ -94,7 +103,11 @@ pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) ->
         let value = match setting {
             _ if result < 0 => continue,
             // The machine has chosen the mitigation, not the thread.
-            Setting::StoreBypass | Setting::IndirectBranch if result & i64::from(libc::PR_SPEC_PRCTL) == 0 => continue,
+            Setting::StoreBypass | Setting::IndirectBranch
+                if result & i64::from(libc::PR_SPEC_PRCTL) == 0 =>
+            {
+                continue;
+            }
             Setting::Nice => NICE_BIAS - result,
             _ => result,
         };
@@ -118,7 +131,11 @@ pub(crate) fn restore(
         }
         let bits = value as u64;
         let speculation = |which: i32| {
-            prctl(libc::PR_SET_SPECULATION_CTRL, which as u64, bits & !u64::from(libc::PR_SPEC_PRCTL))
+            prctl(
+                libc::PR_SET_SPECULATION_CTRL,
+                which as u64,
+                bits & !u64::from(libc::PR_SPEC_PRCTL),
+            )
         };
         let call = match setting {
             Setting::OomScoreAdjustment => {
@@ -210,7 +227,9 @@ impl NodePriorities {
                 let is_forced = self.is_idle && setting == Setting::Policy;
                 let current = thread.settings.remove(&setting);
                 let chosen = current.filter(|&value| value != imposed && !is_forced);
-                thread.settings.extend(chosen.or(arrived).map(|value| (setting, value)));
+                thread
+                    .settings
+                    .extend(chosen.or(arrived).map(|value| (setting, value)));
             }
         }
         if let Some(leader) = image.threads.first_mut() {

@@ -10,12 +10,16 @@
 //! Descriptors of these objects move with the group ([`Survey::describe`]) and do not become handles of the deputy. On a
 //! node a handle is a separate inode, so a later `mmap` of it would not share pages with the existing mappings.
 
+mod address_space;
 mod descriptors;
 mod memory_files;
 mod procfs;
 mod survey;
 mod sys;
+mod system_v;
 
+pub use address_space::check_address_space;
 pub use memory_files::{MemoryFiles, borrow, mapped_memory, pending_attributes, set_attributes};
 pub use procfs::{Object, OpenFile, may_share};
 pub use survey::{Process, Survey};
+pub use system_v::check_system_v;

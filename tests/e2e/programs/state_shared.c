@@ -1,9 +1,11 @@
 // Probes for the rows of crates/abi/src/state/shared.rs.
 #include "state.h"
 
+#include <sched.h>
 #include <semaphore.h>
 #include <sys/file.h>
-#include <sys/socket.h>
+#include <sys/sem.h>
+#include <sys/shm.h>
 
 enum { PAGE = 4096 };
 
@@ -215,6 +217,84 @@ PROBE(POSIX_OBJECT__named) {
     take(semaphore);
     wait_for("child", child);
     CALL(sem_unlink(unique_name()));
+}
+
+PROBE(SYSTEM_V__attached) {
+    int id = MUST(shmget(IPC_PRIVATE, PAGE, 0600));
+    void *address = (void *)MUST(shmat(id, NULL, 0));
+    MUST(shmctl(id, IPC_RMID, NULL));
+    move_here();
+    CALL(shmdt(address));
+}
+
+PROBE(SYSTEM_V__detached) {
+    int id = MUST(shmget(IPC_PRIVATE, PAGE, 0600));
+    move_here();
+    CALL(shmctl(id, IPC_RMID, NULL));
+}
+
+// These use syscall(): importing the functions would make every probe a suspect for the objects of concurrent tests.
+PROBE(SYSTEM_V__undo) {
+    int id = MUST(syscall(SYS_semget, IPC_PRIVATE, 2, 0600));
+    MUST(syscall(SYS_semop, id, &(struct sembuf){1, 1, SEM_UNDO}, 1));
+    move_here();
+    CALL(syscall(SYS_semctl, id, 1, GETVAL));
+    CALL(syscall(SYS_semctl, id, 0, IPC_RMID));
+}
+
+PROBE(SYSTEM_V__receiver) {
+    int id = MUST(syscall(SYS_msgget, IPC_PRIVATE, 0600));
+    long message[2] = {1, 2};
+    MUST(syscall(SYS_msgsnd, id, message, 8, 0));
+    pid_t child = CHILD(CALL(syscall(SYS_msgrcv, id, message, 8, 2, 0)));
+    move_process(child);
+    message[0] = 2;
+    MUST(syscall(SYS_msgsnd, id, message, 8, 0));
+    wait_for("child", child);
+    CALL(syscall(SYS_msgctl, id, IPC_RMID, 0));
+}
+
+// Nobody has used the queue yet; only the program's imports show that it may.
+PROBE(SYSTEM_V__unused) {
+    MUST(execlp("perl", "perl", "-MPOSIX", "-e",
+                "$| = 1; $id = msgget(0, 0600); $SIG{PWR} = sub {}; print qq(\\@move $$ $$\\n);"
+                "sigsuspend(POSIX::SigSet->new); print msgctl($id, 0, 0), qq(\\n)",
+                NULL));
+}
+
+static int await_flag(void *flag) {
+    while (!*(_Atomic int *)flag)
+        syscall(SYS_poll, NULL, 0, 5);
+    return 0;
+}
+
+PROBE(ADDRESS_SPACE) {
+    static char stack[1 << 16];
+    static _Atomic int flag;
+    pid_t child = MUST(clone(await_flag, stack + sizeof stack, CLONE_VM | SIGCHLD, &flag));
+    move_here();
+    flag = 1;
+    wait_for("child", child);
+}
+
+static void *await_input(void *gate) {
+    struct pollfd input = {((struct gate *)gate)->ends[0], POLLIN};
+    CALL(poll(&input, 1, 50000));
+    CALL(input.revents);
+    return NULL;
+}
+
+// As in a pool: a second thread polls a pipe from another member.
+PROBE(ANONYMOUS__polling) {
+    struct table *table = new_table(-1);
+    struct gate done = gate_new();
+    pid_t child = CHILD(take(&table->ping); gate_open(&done));
+    pthread_t thread;
+    pthread_create(&thread, NULL, await_input, &done);
+    move_here();
+    sem_post(&table->ping);
+    pthread_join(thread, NULL);
+    wait_for("child", child);
 }
 
 // The end of the copy at the source must not count as the owner's death.

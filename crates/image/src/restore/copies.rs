@@ -14,17 +14,31 @@ const STEP: &str = "restoring a removed file";
 impl Restore {
     /// Replaces each copied mapping, whose pages have arrived, with a private mapping of a memory file.
     pub(super) fn back_copies(&mut self) -> Result<(), Error> {
-        let copied = self.image.mappings.iter().filter(|mapping| mapping.flags & flags::COPIED != 0);
+        let copied = self
+            .image
+            .mappings
+            .iter()
+            .filter(|mapping| mapping.flags & flags::COPIED != 0);
         let copied: Vec<Mapping> = copied.cloned().collect();
-        for Mapping { span, protection, content, .. } in copied {
+        for Mapping {
+            span,
+            protection,
+            content,
+            ..
+        } in copied
+        {
             let Content::Anonymous { name: Some(path) } = content else {
                 return Err(Error::Malformed("a copy without a path"));
             };
             let file = self.store(&path, span)?;
             let kind = (libc::MAP_PRIVATE | libc::MAP_FIXED) as u64;
-            let map = Call::new(libc::SYS_mmap, [span.start, span.length(), protection.into(), kind, file, 0]);
+            let map = Call::new(
+                libc::SYS_mmap,
+                [span.start, span.length(), protection.into(), kind, file, 0],
+            );
             self.injector.must(&self.caller, STEP, map)?;
-            self.injector.must(&self.caller, STEP, Call::new(libc::SYS_close, [file]))?;
+            self.injector
+                .must(&self.caller, STEP, Call::new(libc::SYS_close, [file]))?;
         }
         Ok(())
     }

@@ -267,11 +267,41 @@ impl Restore {
             number: wait.call,
             arguments,
         };
-        Ok(match self.injector.interrupted(caller, call)? {
+        let result = match wait.call {
+            libc::SYS_poll => self.begin_poll(caller, call)?,
+            _ => self.injector.interrupted(caller, call)?,
+        };
+        Ok(match result {
             CONTINUED => thread.registers,
             // It is over, or was never one that is continued.
             result => thread.registers.after_call(result),
         })
+    }
+
+    /// Begins a `poll` with all its entries disabled. Home's objects cannot be polled before the thread runs, and would report
+    /// `POLLERR`. The kernel reads the entries again when it restarts the call.
+    fn begin_poll(&mut self, caller: &Caller, mut call: Call) -> Result<i64, Error> {
+        const STEP: &str = "restarting poll";
+        /// The default of `fs.nr_open`.
+        const ENTRIES_MAX: u32 = 1 << 20;
+        let [address, count, left_ms, ..] = call.arguments;
+        let mut entries = vec![0; (count as u32).min(ENTRIES_MAX) as usize * size_of::<libc::pollfd>()];
+        if entries.is_empty() {
+            return self.injector.interrupted(caller, call);
+        }
+        memory::read(caller.tid, address, &mut entries).step(STEP)?;
+        self.write(address, &vec![0xff; entries.len()], STEP)?;
+        let mut result = 0;
+        // It must not time out before it has polled the real entries.
+        for least_ms in [1, 30, 1000] {
+            call.arguments[2] = left_ms.max(least_ms);
+            result = self.injector.interrupted(caller, call)?;
+            if result != 0 {
+                break;
+            }
+        }
+        self.write(address, &entries, STEP)?;
+        Ok(result)
     }
 
     /// Unmaps what was there for calls, by the first thread, and has it begin its wait.

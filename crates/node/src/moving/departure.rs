@@ -192,6 +192,7 @@ fn leave(
     let sleepers = Arc::new(Sleepers::sample(leader));
     keep_still(&turn, pid)?;
     let mut image = capture(doors, pid, &sleepers)?;
+    sharing::check_address_space(&doors.mount.guests, (pid, leader))?;
     // What it has stored into files of home's is there before anybody hears of it elsewhere; and what it has closed.
     if doors.mount.files.mapped.is_active() {
         mapped::flush(&doors.mount, None);

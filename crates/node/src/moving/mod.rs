@@ -1,6 +1,6 @@
 //! Guests that are moved to another node, or come from one.
 //!
-//! Home leads (`afield_home::agent::moving`): it has the source stop the guest ([`departure`]), passes on what that is and has in memory, and has the target make a
+//! Home leads (`afield_home::agent::migration`): it has the source stop the guest ([`departure`]), passes on what that is and has in memory, and has the target make a
 //! process that is the same ([`arrival`]). Each such guest has a thread here, which does one step after the other as home asks for them.
 //!
 //! Before that most of a guest's memory is copied while it runs ([`precopy`]), into a process that becomes it in the end ([`renewal`]).

@@ -76,6 +76,11 @@ fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal
     stay(moves, pid);
     let still_ns = begun.elapsed().as_nanos() as u64;
     let (image, tracking) = looked?;
+    if image.files.iter().any(|file| file.memory)
+        && !super::sharing::deferred(doors, (pid, guest.leader)).is_empty()
+    {
+        return Err(Refusal::new("it has descriptors of shared memory"));
+    }
     let open = Table {
         descriptors: descriptors::with_offsets_at_home(doors, guest.leader),
         closed_on_execve: Vec::new(),

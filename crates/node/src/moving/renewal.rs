@@ -48,9 +48,6 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     let image = arrival::decode(&image, mapped.len())?;
     spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
     let writable = sharing::writable(&mapped);
-    if image.files.iter().any(|file| file.memory) {
-        return Err(Refusal::new("it has shared memory"));
-    }
     if mapped.iter().any(|file| matches!(file, Inherited::Handle { .. })) {
         return Err(Refusal::new("it has mapped a descriptor from home"));
     }

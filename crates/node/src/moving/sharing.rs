@@ -47,6 +47,15 @@ pub fn sharers(guests: &Guests, seeds: &[u32]) -> Sharers {
     }
 }
 
+/// Checks that a stopped guest has an address space of its own.
+pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) -> Result<(), Refusal> {
+    let others = guests
+        .leaders()
+        .into_iter()
+        .filter(|(other, _)| takes_part(guests, pid) && takes_part(guests, *other));
+    afield_sharing::check_address_space(leader, others)
+}
+
 /// Whether a departing guest needs [`describe`].
 pub(super) fn is_involved(doors: &Doors, (pid, leader): (u32, i32)) -> bool {
     takes_part(&doors.mount.guests, pid) && may_share(leader)

@@ -1,0 +1,110 @@
+//! Lists the System V objects in a stopped process's IPC namespace. The process makes the calls, since a node's tracer is outside that namespace.
+
+use std::mem::offset_of;
+use std::time::SystemTime;
+
+use libc::{ipc_perm, msqid_ds, semid_ds, shmid_ds};
+use serde::{Deserialize, Serialize};
+
+use crate::arch::Call;
+use crate::error::{Error, Step};
+use crate::injector::{Caller, Injector};
+use crate::sys::memory;
+
+const SHM_STAT: i32 = 13;
+const SHM_INFO: i32 = 14;
+/// In a segment's mode: it is removed, and lasts only while it is attached.
+const SHM_DEST: u32 = 0o1000;
+
+/// Most semaphores of a set whose last user is looked up.
+const SEMAPHORES_MAX: u32 = 64;
+
+/// The kind of an [`IpcObject`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IpcKind {
+    Segment,
+    Semaphores,
+    Queue,
+}
+
+/// A System V object that a process may read. Linux does not record which processes know its id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IpcObject {
+    pub kind: IpcKind,
+    pub id: u32,
+    /// The creator of a segment; the last users of anything else.
+    pub pids: Vec<u32>,
+    /// Time since its last use or change.
+    pub idle_seconds: u64,
+}
+
+/// `buffer` is the address of a writable page in the process.
+pub(crate) fn list(injector: &mut Injector, caller: &Caller, buffer: u64) -> Result<Vec<IpcObject>, Error> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let mut objects = Vec::new();
+    for (kind, info, stat) in [
+        (IpcKind::Segment, SHM_INFO, SHM_STAT),
+        (IpcKind::Semaphores, libc::SEM_INFO, libc::SEM_STAT),
+        (IpcKind::Queue, libc::MSG_INFO, libc::MSG_STAT),
+    ] {
+        let control = |index: i64, command: i32| match kind {
+            IpcKind::Segment => Call::new(libc::SYS_shmctl, [index as u64, command as u64, buffer]),
+            IpcKind::Semaphores => Call::new(libc::SYS_semctl, [index as u64, 0, command as u64, buffer]),
+            IpcKind::Queue => Call::new(libc::SYS_msgctl, [index as u64, command as u64, buffer]),
+        };
+        // The highest index in use, or an error in a kernel without System V IPC.
+        for index in 0..=injector.call(caller, control(0, info))? {
+            let Ok(id) = u32::try_from(injector.call(caller, control(index, stat))?) else {
+                continue;
+            };
+            let mut status = [0; 128];
+            memory::read(caller.tid, buffer, &mut status).step("reading a System V object's status")?;
+            let int = |at: usize| status[at..].first_chunk().copied().map_or(0, u32::from_ne_bytes);
+            let time = |&at: &usize| status[at..].first_chunk().copied().map(u64::from_ne_bytes);
+            let (mut pids, times): (Vec<u32>, &[usize]) = match kind {
+                IpcKind::Segment if int(offset_of!(ipc_perm, mode)) & SHM_DEST != 0 => continue,
+                IpcKind::Segment => (
+                    vec![int(offset_of!(shmid_ds, shm_cpid))],
+                    &[offset_of!(shmid_ds, shm_ctime)],
+                ),
+                IpcKind::Semaphores => {
+                    let call = |number: u32| {
+                        Call::new(libc::SYS_semctl, [id.into(), number.into(), libc::GETPID as u64])
+                    };
+                    let calls: Vec<Call> = (0..int(offset_of!(semid_ds, sem_nsems)).min(SEMAPHORES_MAX))
+                        .map(call)
+                        .collect();
+                    let pids = injector
+                        .run(caller, &calls)?
+                        .into_iter()
+                        .filter_map(|pid| pid.try_into().ok());
+                    (
+                        pids.collect(),
+                        &[offset_of!(semid_ds, sem_otime), offset_of!(semid_ds, sem_ctime)],
+                    )
+                }
+                IpcKind::Queue => (
+                    vec![
+                        int(offset_of!(msqid_ds, msg_lspid)),
+                        int(offset_of!(msqid_ds, msg_lrpid)),
+                    ],
+                    &[
+                        offset_of!(msqid_ds, msg_stime),
+                        offset_of!(msqid_ds, msg_rtime),
+                        offset_of!(msqid_ds, msg_ctime),
+                    ],
+                ),
+            };
+            pids.retain(|&pid| pid != 0);
+            pids.dedup();
+            let idle_seconds = now.saturating_sub(times.iter().filter_map(time).max().unwrap_or(now));
+            objects.push(IpcObject {
+                kind,
+                id,
+                pids,
+                idle_seconds,
+            });
+        }
+    }
+    Ok(objects)
+}

@@ -1,0 +1,60 @@
+//! Detects processes that share their whole address space (`CLONE_VM` without `CLONE_THREAD`).
+
+use std::fs;
+use std::time::Duration;
+
+use afield_abi::state::shared::ADDRESS_SPACE;
+use afield_link::moving::Refusal;
+
+use crate::sys::same_address_space;
+
+/// The calls that start and end a `vfork`.
+const VFORK_CALLS: [i64; 5] = [
+    libc::SYS_vfork,
+    libc::SYS_clone,
+    libc::SYS_clone3,
+    libc::SYS_execve,
+    libc::SYS_exit_group,
+];
+
+/// A running thread does not show its call, so it is sampled several times.
+const SAMPLES: u32 = 50;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Checks that none of `all` processes, given by pid and by id in the caller's `/proc`, shares the address space of the stopped `tid`.
+///
+/// # Errors
+/// The refusal; a temporary one during a `vfork`.
+pub fn check_address_space(tid: i32, all: impl IntoIterator<Item = (u32, i32)>) -> Result<(), Refusal> {
+    let shares = |other: i32| other != tid && same_address_space(tid, other);
+    let others: Vec<_> = all.into_iter().filter(|&(_, other)| shares(other)).collect();
+    let Some((pid, _)) = others.first() else {
+        return Ok(());
+    };
+    for _ in 0..SAMPLES {
+        if others
+            .iter()
+            .any(|&(_, other)| is_in_vfork(other) || !shares(other))
+        {
+            return Err(Refusal::temporary(format!("it is in a vfork with process {pid}")));
+        }
+        std::thread::sleep(SAMPLE_INTERVAL);
+    }
+    Err(ADDRESS_SPACE.refusal(format_args!("process {pid}")).into())
+}
+
+fn is_in_vfork(tid: i32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{tid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let call = |thread: fs::DirEntry| {
+        fs::read_to_string(thread.path().join("syscall"))
+            .ok()?
+            .split(' ')
+            .next()?
+            .parse()
+            .ok()
+    };
+    threads.filter_map(call).any(|call| VFORK_CALLS.contains(&call))
+}

@@ -1,0 +1,125 @@
+//! Decides at home whether a process uses a System V object. These stay in their kernel, because a user cannot choose an id elsewhere.
+//!
+//! An id is only a number in the program's memory, so the decision rests on evidence and errs towards a refusal.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use afield_abi::state::shared::SYSTEM_V;
+use afield_image::{Content, Image, IpcKind, IpcObject};
+use rustix::time::{ClockId, clock_gettime};
+
+/// How much of a file is searched for a symbol's name. Linkers put `.dynstr` near the start.
+const SEARCHED_BYTES: u64 = 4 << 20;
+
+/// The fields of `/proc/PID/stat` that relate a process to an object. A deputy has those of its guest.
+struct Stat {
+    name: String,
+    parent: u32,
+    age_seconds: u64,
+}
+
+impl Stat {
+    fn of(pid: u32) -> Option<Self> {
+        let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let text = String::from_utf8_lossy(&text);
+        let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
+        let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3)?.parse::<u64>().ok();
+        let start = field(22)? / rustix::param::clock_ticks_per_second();
+        Some(Self {
+            name: name.to_owned(),
+            parent: field(4)? as u32,
+            age_seconds: (clock_gettime(ClockId::Boottime).tv_sec as u64).saturating_sub(start),
+        })
+    }
+}
+
+/// Checks that a captured process uses no System V object.
+///
+/// # Errors
+/// The refusal, which names the object.
+pub fn check_system_v(pid: u32, image: &Image) -> Result<(), String> {
+    let Some(own) = image.system_v.first().and_then(|_| Stat::of(pid)) else {
+        return Ok(());
+    };
+    // Both times are rounded, and the object's comes from a coarse clock.
+    let is_recent = |object: &IpcObject| object.idle_seconds <= own.age_seconds + 2;
+    let is_relative = |&other: &u32| {
+        Stat::of(other)
+            .is_some_and(|stat| stat.name == own.name && (other == own.parent || stat.parent == pid))
+    };
+    let is_used = |object: &&IpcObject| {
+        waits_on(image, object)
+            || is_recent(object) && object.pids.contains(&pid)
+            || object.pids.iter().any(is_relative)
+    };
+    let is_active =
+        |object: &IpcObject| is_recent(object) || object.pids.iter().any(|&pid| Stat::of(pid).is_some());
+    let may_use = |kind, symbols: &[&str]| {
+        let active = image
+            .system_v
+            .iter()
+            .find(|object| object.kind == kind && is_active(object));
+        active.filter(|_| imports(image, symbols))
+    };
+    let found = image
+        .system_v
+        .iter()
+        .find(is_used)
+        .or_else(|| may_use(IpcKind::Semaphores, &["semop", "semtimedop", "semctl"]))
+        .or_else(|| may_use(IpcKind::Queue, &["msgsnd", "msgrcv", "msgctl"]));
+    found.map_or(Ok(()), |IpcObject { kind, id, .. }| {
+        Err(SYSTEM_V.refusal(match kind {
+            IpcKind::Segment => format!("shared memory segment {id}"),
+            IpcKind::Semaphores => format!("semaphore set {id}"),
+            IpcKind::Queue => format!("message queue {id}"),
+        }))
+    })
+}
+
+fn waits_on(image: &Image, object: &IpcObject) -> bool {
+    image.threads.iter().any(|thread| {
+        // A call that is about to be repeated has its number in the result's register.
+        let kind = match thread
+            .registers
+            .system_call()
+            .unwrap_or(thread.registers.result())
+        {
+            libc::SYS_semop | libc::SYS_semtimedop => IpcKind::Semaphores,
+            libc::SYS_msgsnd | libc::SYS_msgrcv => IpcKind::Queue,
+            _ => return false,
+        };
+        (kind, thread.registers.arguments()[0] as u32) == (object.kind, object.id)
+    })
+}
+
+/// Whether the program or a library, other than the C library that defines them, names one of these functions.
+fn imports(image: &Image, symbols: &[&str]) -> bool {
+    let code = image
+        .mappings
+        .iter()
+        .filter(|mapping| mapping.protection & libc::PROT_EXEC as u32 != 0);
+    let mut files = code.filter_map(|mapping| match mapping.content {
+        Content::File { file, .. } => Some(Path::new(OsStr::from_bytes(
+            &image.files.get(file as usize)?.path,
+        ))),
+        _ => None,
+    });
+    files.any(|path| {
+        let name = path.file_name().unwrap_or_default().as_bytes();
+        let mut start = Vec::new();
+        !["libc.so", "libc-", "ld-musl"]
+            .iter()
+            .any(|libc| name.starts_with(libc.as_bytes()))
+            && path.is_file()
+            && File::open(path)
+                .and_then(|file| file.take(SEARCHED_BYTES).read_to_end(&mut start))
+                .is_ok()
+            && start
+                .split(|&byte| byte == 0)
+                .any(|text| symbols.iter().any(|symbol| symbol.as_bytes() == text))
+    })
+}
