@@ -175,6 +175,9 @@ pub struct Move {
     /// All processes of its job
     #[arg(long)]
     pub job: bool,
+    /// Move even if the target CPU lacks features that the program may need
+    #[arg(long)]
+    pub force: bool,
 }
 
 #[derive(Debug, Args)]

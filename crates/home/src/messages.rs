@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::client::{Link, Measured, Process, Status};
 use crate::agent::explain::Explained;
 use crate::agent::load::NodeState;
-use crate::agent::moving::{Moved, Progress};
+use crate::agent::migration::{Moved, Progress};
 use crate::agent::queue::{Change, Queued, Turn, Wish};
 use crate::deputy::homecoming::Luggage;
 use crate::place::Place;
@@ -103,6 +103,8 @@ pub enum Request {
     Move {
         /// Which process.
         pid: u32,
+        /// Accept a CPU that lacks features.
+        force: bool,
         /// Where to; `None`: home.
         place: Option<Place>,
         /// Where to, as the user said.

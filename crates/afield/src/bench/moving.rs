@@ -130,7 +130,8 @@ fn measure(far: &Far, (mebibytes, writes): (u32, bool), runs: u32) -> Result<Fig
         let copied = far::copy(u64::from(mebibytes) << 20, far.line, None).map_err(Failure::own)?;
         let begun = Instant::now();
         let target = (Some(Place::Embedded), "embedded");
-        let moved = client::move_to(&far.runtime(), held.0.id(), target, |_| ()).map_err(Failure::own)?;
+        let moved =
+            client::move_to(&far.runtime(), held.0.id(), target, false, |_| ()).map_err(Failure::own)?;
         totals.push(begun.elapsed().as_nanos() as u64);
         pauses.push(moved.pause.as_nanos() as u64);
         copies.push(copied as u64);

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use afield_home::agent::client::{self, Process};
-use afield_home::agent::moving::Progress;
+use afield_home::agent::migration::Progress;
 use afield_home::place::Place;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -46,7 +46,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
         if index > 0 && is_there(&client::ps(&runtime)?, pid, node) {
             continue;
         }
-        if let Err(why) = move_one(settings, pid, place.clone()) {
+        if let Err(why) = move_one(settings, pid, place.clone(), choice.force) {
             failed.push((index, pid, why.message));
         }
     }
@@ -86,7 +86,7 @@ fn is_there(processes: &[Process], pid: u32, node: Option<&str>) -> bool {
     process.map(|process| process.node.as_str()) == node
 }
 
-fn move_one(settings: &Settings, pid: u32, place: Option<Place>) -> Result<(), Failure> {
+fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) -> Result<(), Failure> {
     let name = &settings.on.value;
     let shows = io::stderr().is_terminal();
     let show = |text: &str| {
@@ -95,7 +95,7 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>) -> Result<(), F
             let _ = write!(io::stderr(), "\r\x1b[K{text}");
         }
     };
-    let moved = client::move_to(&settings.runtime(), pid, (place, name), |progress| {
+    let moved = client::move_to(&settings.runtime(), pid, (place, name), force, |progress| {
         show(&match progress {
             Progress::Precopy(count) => format!("{pid}: {} of memory go ahead", bytes(count)),
             Progress::Stopping => format!("{pid}: stopping its threads"),

@@ -8,7 +8,7 @@ use afield_sched::Program;
 
 use super::Agent;
 use super::explain::Explained;
-use super::outbound::HOME;
+use super::migration::HOME;
 use crate::messages::RunRequest;
 use crate::starts;
 

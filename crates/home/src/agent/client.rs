@@ -17,7 +17,7 @@ use thiserror::Error;
 use super::explain::Explained;
 use super::load::NodeState;
 pub use super::measure::Measured;
-use super::moving::{Moved, Progress};
+use super::migration::{Moved, Progress};
 use super::queue::{Change, Position, Queued, Turn, Wish};
 use super::trips::Count;
 use crate::channel::{self, ChannelError, Incoming};
@@ -348,6 +348,7 @@ pub fn move_to(
     runtime: &RuntimeDir,
     pid: u32,
     (place, name): (Option<Place>, &str),
+    force: bool,
     mut watcher: impl FnMut(Progress),
 ) -> Result<Moved, ClientError> {
     let Some(mut conversation) = Conversation::begin(runtime)? else {
@@ -358,6 +359,7 @@ pub fn move_to(
     unlimited.map_err(|source| conversation.io(source))?;
     let request = Request::Move {
         pid,
+        force,
         place,
         place_name: name.to_owned(),
         environment: std::env::vars_os()

@@ -18,8 +18,7 @@ use afield_sched::CpuMatch;
 use serde::{Deserialize, Serialize};
 
 use super::deputies::DeputyEntry;
-use super::inbound::Why;
-use super::patience::Patience;
+use super::migration::{Destination, Patience, Why};
 use super::session::{Session, SessionError};
 use super::{Agent, lock, spawn};
 use crate::place::Place;
@@ -171,9 +170,10 @@ impl Session {
             return self.notice(pid, &text);
         }
         // The program has not run yet, so it has not adapted to the node's CPU.
-        let Err(why) = agent.bring_home(
+        let Err(why) = agent.migrate(
             pid,
-            Why::Call(&presentable(flag)),
+            Destination::Home(Why::Call(&presentable(flag)), None),
+            true,
             (Patience::for_each(), &mut |_| Ok(())),
         ) else {
             return Ok(());

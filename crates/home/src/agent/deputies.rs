@@ -16,7 +16,7 @@ use super::client::State;
 use super::executed::Executed;
 use super::explain::Job;
 use super::group_signals::pending;
-use super::moving::{Moved, News};
+use super::migration::{Moved, News};
 use super::prefetch;
 use super::spares::Owner;
 use super::trips::{Cause, Operation, Tally};
@@ -90,8 +90,6 @@ pub struct EntryStatus {
     pub ending: bool,
     /// It was made for a fork that was taken back.
     pub hidden: bool,
-    /// The process is still the program itself, at home, and the node makes the threads of its guest.
-    pub threads_are_made: bool,
     /// It was asked to stop itself, and has not told that it runs again.
     pub stopping: bool,
     /// It was found stopped by somebody else.
@@ -99,7 +97,7 @@ pub struct EntryStatus {
     /// It is stopped, but works for a move.
     pub runs_while_stopped: bool,
     /// The thread that runs it meanwhile.
-    pub runner: Option<super::stopped::Runner>,
+    pub runner: Option<super::migration::stopped::Runner>,
     /// Keeps its program's file as it is.
     pub executes: Option<Arc<Executed>>,
     /// Root is a user like others to it (`SECBIT_NOROOT`).

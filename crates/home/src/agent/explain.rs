@@ -10,7 +10,7 @@ use afield_link::wire::Usage;
 use serde::{Deserialize, Serialize};
 
 use super::deputies::DeputyEntry;
-use super::moving::Moved;
+use super::migration::Moved;
 use super::spread::Supervisor;
 use super::trips::{Count, Line, Tally};
 use super::{lock, now_ms, session::Session};

@@ -1,6 +1,6 @@
 //! Home instead of failing: a call that can only be made at home brings its process there, which makes it then.
 //!
-//! The node forwards such a call as it does others. Here the guest is [brought home](super::inbound): that interrupts the call, which is made again where the program runs from then on. If the
+//! The node forwards such a call as it does others. Here the guest is [brought home](super::migration): that interrupts the call, which is made again where the program runs from then on. If the
 //! guest has to stay, the call fails as the table says, and so do later ones.
 //!
 //! A debugger and the process that it traces come home together. When a debugger starts a program, the child makes the call (`PTRACE_TRACEME`), and the debugger usually waits in `vfork` for the child. So the child comes
@@ -16,9 +16,7 @@ use afield_image::ThreadId;
 use afield_link::wire::CallHeader;
 
 use super::deputies::DeputyEntry;
-use super::inbound::{FailedCall, Why};
-use super::moving::Watcher;
-use super::patience::Patience;
+use super::migration::{Destination, FailedCall, Patience, Watcher, Why};
 use super::session::{Outstanding, Session, SessionError};
 use super::{Agent, debugging, listener, lock};
 use crate::sys::process::limit_of;
@@ -177,7 +175,12 @@ impl Session {
                         return trace(group);
                     }
                     let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
-                    let brought = agent.bring_home_and(pid, Why::Call(name), how, &mut trace);
+                    let brought = agent.migrate(
+                        pid,
+                        Destination::Home(Why::Call(name), Some(&mut trace)),
+                        false,
+                        how,
+                    );
                     brought.map(drop).map_err(|why| {
                         tracing::info!(pid, "it cannot trace process {}: {why}", guest.pid);
                         // If the link is gone, so is who would hear of it.
@@ -186,7 +189,12 @@ impl Session {
                     })
                 };
                 let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
-                agent.bring_home_and(guest.pid, Why::Call(name), how, &mut bring_tracer)
+                agent.migrate(
+                    guest.pid,
+                    Destination::Home(Why::Call(name), Some(&mut bring_tracer)),
+                    false,
+                    how,
+                )
             }
             None => bring(guest.pid),
         };
@@ -231,9 +239,10 @@ impl Session {
             return Ok(());
         }
         let work = move || {
-            if let Err(why) = agent.bring_home(
+            if let Err(why) = agent.migrate(
                 pid,
-                Why::Call("a core dump"),
+                Destination::Home(Why::Call("a core dump"), None),
+                true,
                 (Patience::for_each(), &mut |_| Ok(())),
             ) {
                 tracing::info!(pid, "its memory is dumped on its node: {why}");

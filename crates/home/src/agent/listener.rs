@@ -14,11 +14,9 @@ use super::beginning::program_of;
 use super::client::{NodeStatus, Status};
 use super::explain::Job;
 use super::guardian::Guardian;
-use super::inbound::Why;
 use super::login::waiters::Client;
-use super::moving::Watcher;
+use super::migration::{Destination, Patience, Watcher, Why};
 use super::nodes::NodeError;
-use super::patience::Patience;
 use super::returning::Sent;
 use super::session::Session;
 use super::{Agent, Event, lock, now_ms};
@@ -178,6 +176,7 @@ impl Agent {
             }
             Request::Move {
                 pid,
+                force,
                 place,
                 place_name,
                 environment,
@@ -194,8 +193,15 @@ impl Agent {
                 let moved = match &place {
                     Some(place) => self
                         .await_allocation(pid, (place, &place_name), &environment, &socket)
-                        .and_then(|()| self.move_guest(pid, (place, &place_name), &environment, how)),
-                    None => self.bring_home(pid, Why::Asked, how),
+                        .and_then(|()| {
+                            self.migrate(
+                                pid,
+                                Destination::Node(place, &place_name, &environment),
+                                force,
+                                how,
+                            )
+                        }),
+                    None => self.migrate(pid, Destination::Home(Why::Asked, None), force, how),
                 };
                 channel::send_control(socket.as_fd(), 0, &Answer::Moved(moved), None)
             }

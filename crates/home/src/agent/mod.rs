@@ -3,10 +3,8 @@
 //! The main thread starts embedded nodes (a node dies with the thread that started it, which therefore must not end), and
 //! decides when the agent ends. One thread accepts clients; each session has its own threads ([`session`]).
 
-mod becoming;
 mod beginning;
 pub mod client;
-mod clocks;
 mod contact;
 mod coordination;
 pub mod cpu;
@@ -16,33 +14,23 @@ mod executed;
 mod exiting;
 pub mod explain;
 mod facts;
-mod group;
 mod group_signals;
 mod guardian;
 mod homeward;
 mod hosts;
-mod inbound;
 mod incarnation;
 mod instances;
 mod listener;
 pub mod load;
 pub mod login;
 mod measure;
-mod memory;
-mod movers;
-pub mod moving;
-mod moving_locks;
+pub mod migration;
 pub mod nodes;
-mod outbound;
-mod party;
-mod patience;
 mod pending_sessions;
-mod precopy;
 mod prefetch;
 mod presence;
 pub mod queue;
 mod record_locks;
-mod removed;
 mod rendezvous;
 mod requests;
 mod returned;
@@ -53,7 +41,6 @@ mod shared;
 mod spares;
 mod spread;
 mod stand_ins;
-mod stopped;
 mod streams;
 mod switchboard;
 #[cfg(test)]
@@ -204,7 +191,7 @@ struct Agent {
     /// Processes that have come home.
     returned: returned::Returned,
     /// Processes that are being moved.
-    movers: movers::Movers,
+    movers: migration::movers::Movers,
     faults: cpu::Faults,
 }
 
@@ -287,7 +274,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         waiting: queue::Waiting::default(),
         kept_asked: Mutex::default(),
         returned: returned::Returned::default(),
-        movers: movers::Movers::default(),
+        movers: migration::movers::Movers::default(),
         faults: cpu::Faults::default(),
     });
     agent.start_monitor().map_err(failed("thread"))?;

@@ -10,8 +10,7 @@ use afield_link::rendezvous::Mapped;
 use afield_link::wire::CallHeader;
 
 use super::deputies::DeputyEntry;
-use super::inbound::Why;
-use super::patience::Patience;
+use super::migration::{Patience, Why};
 use super::session::{Outstanding, Session, SessionError};
 use super::{lock, spawn};
 use crate::proc;

@@ -298,7 +298,7 @@ impl Session {
             return self.fail_operation(frame.id, libc::EINTR);
         };
         if answered && deputy.listener() == 0 {
-            return self.answer_for_home(frame.id, op, (header, &deputy));
+            return self.answer_for_home(frame.id, op, header);
         }
         // Those that there are not count as one, since each is kept.
         let operation = Operation::Object(op.map_or(0, |op| op as u32));

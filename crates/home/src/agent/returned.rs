@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use super::explain::Explained;
 use super::lock;
-use super::moving::Moved;
+use super::migration::Moved;
 use crate::proc::start_of;
 
 /// Most that are remembered.

@@ -34,7 +34,7 @@ use super::executed::Programs;
 use super::exiting::Exiting;
 use super::explain::{EndedJobs, Job};
 use super::facts::Facts;
-use super::memory::Memories;
+use super::migration::memory::Memories;
 use super::nodes::Connection;
 use super::record_locks::Waiting;
 use super::shared::SharedObjects;

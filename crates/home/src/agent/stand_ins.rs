@@ -30,17 +30,22 @@ impl StandIns {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());
         }
-        let files = fs::read_dir(format!("/proc/{pid}/fdinfo")).into_iter().flatten();
-        let has_descriptors = |text: String| {
-            let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
-            count.is_some_and(|count| count.trim() != "0")
-        };
-        let mut texts = files.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
-        match texts.any(has_descriptors) {
+        match has_unreceived_descriptors(pid) {
             true => Err(Refusal::temporary(
                 "descriptors that its node may keep wait in one of its sockets; it can move when it has received them",
             )),
             false => Ok(()),
         }
     }
+}
+
+/// Whether descriptors wait in a socket of a process.
+pub(super) fn has_unreceived_descriptors(pid: u32) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fdinfo")).into_iter().flatten();
+    let has_descriptors = |text: String| {
+        let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
+        count.is_some_and(|count| count.trim() != "0")
+    };
+    let mut texts = files.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
+    texts.any(has_descriptors)
 }

@@ -12,10 +12,7 @@ use afield_rpc::Answer;
 use tracing::debug;
 
 use super::deputies::DeputyEntry;
-use super::inbound::Why;
-use super::moving::Progress;
-use super::outbound::HOME;
-use super::patience::Patience;
+use super::migration::{HOME, Patience, Progress, Why};
 use super::session::Session;
 use super::{Agent, lock, spawn};
 use crate::deputy::terminal;
@@ -171,7 +168,7 @@ impl Agent {
         }
     }
 
-    /// Brings a guest home. Does not wait for the end of a [pause](super::clocks), because other guests have to leave too.
+    /// Brings a guest home. Does not wait for the end of a [pause](super::migration), because other guests have to leave too.
     fn rescue_home(self: &Arc<Self>, pid: u32, patience: Patience) -> Result<String, String> {
         let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
         let work = move || {

@@ -2,7 +2,7 @@
 //!
 //! The agent has all of the guest by then. It says what the program has open ([`Luggage`]); the deputy opens what it does not have yet, and answers. Until then nothing has changed,
 //! and it can go on as a deputy. When it is told to go, it puts each file under the program's number for it and executes the program; the agent, which traces it from then on, puts the
-//! guest's memory in place of the new one (`agent::inbound`).
+//! guest's memory in place of the new one (`agent::migration`).
 //!
 //! There is no way back from that, so a child does it first, as a trial: what the kernel refuses to the child is a reason for the guest to stay where it is.
 

@@ -40,6 +40,7 @@ impl Connection {
         };
         let request = Request::Move {
             pid,
+            force: false,
             place,
             place_name,
             environment: environment(),

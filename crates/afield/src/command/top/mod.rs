@@ -85,7 +85,7 @@ impl Movers {
         let text = format!("moving process {pid} to {name}");
         let (runtime, samples) = (self.runtime.clone(), self.samples.clone());
         let work = move || {
-            let text = match client::move_to(&runtime, pid, (place, &name), |_| ()) {
+            let text = match client::move_to(&runtime, pid, (place, &name), false, |_| ()) {
                 Ok(moved) => format!(
                     "process {pid} has moved to {name}; it stood still for {}",
                     span(moved.pause)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::wire::presentable;
 
-use super::super::moving::told;
+use super::super::migration::told;
 use super::super::session::Session;
 use super::{CircuitEvent, CircuitMessage};
 

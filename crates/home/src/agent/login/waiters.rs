@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::messages::Messages;
 use super::{LOGIN_TIME_MAX, POLL_PERIOD, TERMINATE_TIME_MAX};
 use crate::agent::lock;
-use crate::agent::moving::Progress;
+use crate::agent::migration::Progress;
 use crate::channel;
 use crate::messages::{Answer, ToDeputy};
 use crate::place::Place;

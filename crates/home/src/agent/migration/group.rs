@@ -4,28 +4,13 @@ use std::collections::HashMap;
 
 use afield_link::moving::Refusal;
 
+use super::driver::{Failure, Source};
 use super::movers::{Movers, Moving};
-use super::moving::Failure;
 use crate::proc;
 use crate::spread::parent;
 
 /// Most processes that one move tries to stop.
 const MEMBERS_MAX: usize = 4096;
-
-/// The machine that a group leaves.
-pub(super) trait Source {
-    /// The processes among `seeds` that run here, with all that share memory with them; and whether one of their
-    /// POSIX semaphores or shared memory objects has a name.
-    fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
-
-    /// Stops a process. Returns false if it cannot have begun to share memory since the last survey.
-    fn stop(&mut self, pid: u32) -> Result<bool, Failure>;
-
-    /// Whether a process that could not be stopped has ended.
-    fn has_ended(&mut self, pid: u32) -> bool {
-        self.sharers(&[pid]).is_ok_and(|(pids, _)| !pids.contains(&pid))
-    }
-}
 
 /// The processes that have to move with `seeds`, including these.
 ///
@@ -54,7 +39,8 @@ pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32
     Ok(pids)
 }
 
-/// Stops the group of `pid`, which was `found` a moment ago. The other members' reservations are added to `reserved`.
+/// Stops the group of `pid`, which was `found` a moment ago, and returns its members in the order of
+/// their stops. The other members' reservations are added to `reserved`.
 ///
 /// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is stopped. The
 /// group is surveyed again after each generation, so members that fork or exit all the time do not prevent the move.
@@ -62,8 +48,8 @@ pub(super) fn stop<'a>(
     source: &mut impl Source,
     (pid, mut found): (u32, Vec<u32>),
     (movers, reserved): (&'a Movers, &mut Vec<Moving<'a>>),
-) -> Result<(), Failure> {
-    let mut tried: Vec<u32> = Vec::new();
+) -> Result<Vec<u32>, Failure> {
+    let (mut tried, mut stopped) = (Vec::new(), Vec::new());
     loop {
         let is_alone = found == [pid];
         found.retain(|other| !tried.contains(other));
@@ -73,7 +59,7 @@ pub(super) fn stop<'a>(
         let is_eldest = |other: &u32| parent(*other).is_none_or(|parent| !found.contains(&parent));
         let generation: Vec<u32> = found.iter().copied().filter(is_eldest).collect();
         if generation.is_empty() {
-            return Ok(());
+            return Ok(stopped);
         }
         for other in generation {
             if other != pid {
@@ -83,10 +69,11 @@ pub(super) fn stop<'a>(
             }
             tried.push(other);
             match source.stop(other) {
-                Ok(false) if is_alone => return Ok(()),
-                Ok(_) => {}
+                Ok(false) if is_alone => return Ok(tried),
+                Ok(_) => stopped.push(other),
                 Err(failure) if is_alone => return Err(failure),
-                Err(_) if other != pid && source.has_ended(other) => {}
+                // It has ended.
+                Err(_) if other != pid && !source.sharers(&[other])?.0.contains(&other) => {}
                 Err(failure) => return Err(blame(pid, other, failure).into()),
             }
         }

@@ -5,33 +5,43 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use afield_link::moving::MovedGuest;
+use afield_link::sharing::Attributes;
 use afield_link::wire::Inherited;
 use afield_sharing::MemoryFiles;
 use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 
-use super::super::session::Session;
+use crate::agent::session::Session;
 
 /// A member's pid and a descriptor number.
 type Slot = (u32, u32);
 
+#[derive(Default)]
 pub(super) struct SharedFiles {
     memory: MemoryFiles,
     /// The descriptors that later members borrow.
     wanted: HashSet<Slot>,
     opened: HashMap<Slot, OwnedFd>,
+    attributes: HashMap<u32, Vec<(u32, Attributes)>>,
 }
 
 impl SharedFiles {
-    pub(super) fn new(guests: &[MovedGuest]) -> Self {
-        let descriptors = guests.iter().flat_map(|guest| &guest.spawn.descriptors);
-        let wanted = descriptors.filter_map(|descriptor| match descriptor.object {
-            Inherited::Borrowed { pid, number } => Some((pid, number)),
-            _ => None,
-        });
-        Self {
-            memory: MemoryFiles::default(),
-            wanted: wanted.collect(),
-            opened: HashMap::new(),
+    /// Takes note of a member, before any file is opened.
+    pub(super) fn announce(&mut self, MovedGuest { spawn, .. }: &MovedGuest) {
+        self.attributes
+            .insert(spawn.pid, afield_sharing::pending_attributes(&spawn.descriptors));
+        for descriptor in &spawn.descriptors {
+            if let Inherited::Borrowed { pid, number } = descriptor.object {
+                self.wanted.insert((pid, number));
+            }
+        }
+    }
+
+    /// Sizes and seals the memfds of the members that have been restored.
+    pub(super) fn seal(self, restored: &[u32]) {
+        for (pid, attributes) in self.attributes.iter().filter(|(pid, _)| restored.contains(pid)) {
+            if let Err(error) = afield_sharing::set_attributes(*pid as i32, attributes) {
+                tracing::warn!(pid, "sealing a memfd: {error}");
+            }
         }
     }
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use afield_link::moving::Refusal;
 
-use super::lock;
+use crate::agent::lock;
 
 /// Longest wait for another move to give up a member of a group.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Movers {
+pub(in crate::agent) struct Movers {
     pids: Mutex<HashSet<u32>>,
     /// One has been moved, or not.
     changed: Condvar,

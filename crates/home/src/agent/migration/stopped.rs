@@ -16,9 +16,9 @@ use afield_image::Held;
 use afield_image::sys::ptrace::{self, Resume};
 use afield_link::moving::Refusal;
 
-use super::deputies::DeputyEntry;
-use super::lock;
-use super::session::Session;
+use crate::agent::deputies::DeputyEntry;
+use crate::agent::lock;
+use crate::agent::session::Session;
 use crate::proc;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

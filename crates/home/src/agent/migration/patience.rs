@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::moving::Refusal;
 
-use super::moving::{Progress, Watcher};
+use super::{Progress, Watcher};
 
 /// Longest wait for a process that its user wants moved.
 const TIME_MAX: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// When to give up.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(in crate::agent) struct Patience {
     time: Duration,
     until: Instant,
     pause: Duration,
@@ -36,27 +36,31 @@ impl Patience {
     }
 
     /// For one process.
-    pub(super) fn for_one() -> Self {
+    pub(in crate::agent) fn for_one() -> Self {
         Self::new(TIME_MAX)
     }
 
     /// For one of many.
-    pub(super) fn for_each() -> Self {
+    pub(in crate::agent) fn for_each() -> Self {
         Self::new(TIME_EACH)
     }
 
     /// Tries once.
-    pub(super) fn none() -> Self {
+    pub(in crate::agent) fn none() -> Self {
         Self::new(Duration::ZERO)
     }
 
     /// Whether this try is the last one.
-    pub(super) fn is_over(&self) -> bool {
+    pub(in crate::agent) fn is_over(&self) -> bool {
         self.time.is_zero() || Instant::now() >= self.until
     }
 
     /// Waits before another try. An error if the refusal is final, the time is over, or `watcher` ends the move.
-    pub(super) fn wait(&mut self, refusal: Refusal, watcher: &mut Watcher<'_>) -> Result<(), Refusal> {
+    pub(in crate::agent) fn wait(
+        &mut self,
+        refusal: Refusal,
+        watcher: &mut Watcher<'_>,
+    ) -> Result<(), Refusal> {
         if !refusal.is_temporary || self.time.is_zero() {
             return Err(refusal);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use afield_export::files::rights::Rights;
 use afield_image::{Clocks, Image};
 
-use super::inbound::Why;
+use crate::agent::migration::Why;
 
 /// `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
 const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;

@@ -10,20 +10,20 @@ use afield_link::moving::PIECES_MAX;
 use afield_link::stream::Writer;
 use afield_rpc::endpoint::{Pending, Remote};
 
-use super::lock;
-use super::moving::told;
-use super::session::{Session, SessionError};
+use super::told;
+use crate::agent::lock;
+use crate::agent::session::{Session, SessionError};
 
 /// Pieces after which a node is asked whether they are in their places.
 const GROUP: usize = 8;
 
 /// What a node has sent and nobody has taken yet, by the process that it is of.
 #[derive(Debug, Default)]
-pub(super) struct Memories(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
+pub(in crate::agent) struct Memories(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
 
 impl Memories {
     /// A piece has come. Who has asked for it may have given up.
-    pub(super) fn take_in(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
+    pub(in crate::agent) fn take_in(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let mut memories = lock(&self.0);
         let wanted = u32::try_from(pid).ok().and_then(|pid| memories.get_mut(&pid));
         match wanted {

@@ -7,11 +7,12 @@ use afield_abi::state::descriptors::DIRECTORY_LOCK;
 use afield_link::moving::{MovedGuest, Refusal};
 use afield_link::wire::Inherited;
 
-use super::lock;
-use super::moving::Passage;
+use super::deputy::Passage;
+use crate::agent::lock;
+use crate::agent::session::Session;
 use crate::messages::ToDeputy;
 
-impl Passage {
+impl Passage<'_> {
     /// Locks of open files have become the deputy's with these, as far as that is possible: not those of directories.
     pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
@@ -38,7 +39,7 @@ impl Passage {
     }
 
     /// The deputy keeps its record locks, on files that the target knows by other numbers.
-    pub(super) fn renumber_locks(&self) {
+    pub(super) fn renumber_locks(&self, target: &Session) {
         let former = std::mem::take(&mut lock(&self.deputy.status).left_lock_files);
         if former.is_empty() {
             return;
@@ -49,7 +50,7 @@ impl Passage {
         for (node, now) in &mut nodes {
             let way = self.source.files.way_at_hand(*node);
             *now = way
-                .and_then(|way| self.target.files.number_of(way))
+                .and_then(|way| target.files.number_of(way))
                 .unwrap_or_default();
         }
         nodes.retain(|(_, now)| *now != 0);
@@ -59,14 +60,12 @@ impl Passage {
         });
         lock(&self.deputy.status).lock_files = renumbered.collect();
         // If its channel fails, its session hears of that.
-        let _ = self
-            .target
-            .tell(&self.deputy, 0, &ToDeputy::LocksMoved(nodes), None);
+        let _ = target.tell(&self.deputy, 0, &ToDeputy::LocksMoved(nodes), None);
     }
 }
 
 /// The inodes on which a process has record locks.
-pub(super) fn record_locks(pid: u32) -> Vec<u64> {
+pub(in crate::agent) fn record_locks(pid: u32) -> Vec<u64> {
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
     let is_its = |lock: &Lock<'_>| lock.kind == "POSIX" && lock.pid == i64::from(pid);
     let mut inodes: Vec<u64> = locks

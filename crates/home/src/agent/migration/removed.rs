@@ -12,9 +12,8 @@ use afield_image::Image;
 use afield_link::sharing::ALIAS_PREFIX;
 use rustix::fs::{Mode, OFlags};
 
-use super::lock;
-use super::moving::leads_to;
-use super::session::Session;
+use crate::agent::lock;
+use crate::agent::session::Session;
 
 pub(super) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
@@ -22,6 +21,14 @@ pub(super) fn as_path(bytes: &[u8]) -> &Path {
 
 pub(super) fn open_path(path: impl AsRef<Path>) -> Option<OwnedFd> {
     rustix::fs::open(path.as_ref(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
+}
+
+/// Whether a path, links not followed, leads to an open file.
+pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
+    let (Ok(found), Ok(open)) = (rustix::fs::lstat(path), rustix::fs::fstat(file)) else {
+        return false;
+    };
+    (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
 }
 
 /// The nearest directory above a path that still exists, and its device number.
@@ -43,6 +50,16 @@ pub(super) fn is_alias(path: &Path) -> bool {
 }
 
 impl Session {
+    /// An `O_PATH` descriptor for the fields of a guest's `Inherited::File`. The error is a noun phrase.
+    pub(super) fn guests_file(&self, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
+        let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
+        let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
+        match node {
+            0 => self.mapped_file(path, inode).ok_or_else(removed),
+            node => self.files.path_descriptor(node).map_err(failed),
+        }
+    }
+
     /// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
     pub(super) fn mapped_file(&self, path: &[u8], inode: u64) -> Option<OwnedFd> {
         let is_it = |file: &OwnedFd| {

@@ -24,7 +24,7 @@ use rustix::io::Errno;
 use rustix::net::AddressFamily;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-use crate::agent::moving::leads_to;
+use crate::agent::migration::removed::leads_to;
 use crate::run::device_named;
 use crate::sys::stream::has_unread;
 use holders::Holders;

@@ -1,0 +1,269 @@
+//! Moves processes between home and nodes.
+//!
+//! One [`driver`] takes a process, with the [`group`] that it shares memory with, from a source to a target:
+//!
+//! | | as a source | as a target |
+//! |---|---|---|
+//! | a node | [`guest`] | [`node`] |
+//! | home | [`native`] | [`home`] |
+
+mod driver;
+mod group;
+mod guest;
+mod home;
+pub(super) mod memory;
+pub(super) mod movers;
+mod native;
+mod node;
+mod patience;
+mod removed;
+pub(super) mod stopped;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_link::moving::Refusal;
+use afield_link::wire::presentable;
+use afield_rpc::CallError;
+use afield_sched::Loss;
+
+use self::driver::Driver;
+use self::guest::Guests;
+use self::home::Home;
+use self::native::Natives;
+use self::native::process::refuse_foreign;
+use self::node::Node;
+use super::deputies::DeputyEntry;
+use super::guardian::Guardian;
+use super::session::Session;
+use super::{Agent, lock};
+use crate::place::Place;
+
+pub(super) use guest::deputy::News;
+pub(super) use home::{BeforeItRuns, FailedCall};
+pub(super) use patience::Patience;
+
+/// What a process at home is called in a [`Moved`].
+pub(super) const HOME: &str = "home";
+
+/// Moves of a process that are remembered one by one.
+const MOVES_KEPT: usize = 16;
+
+/// How a move goes.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Progress {
+    /// So many bytes of its memory have gone ahead, while it runs.
+    Precopy(u64),
+    /// Its threads are being stopped.
+    Stopping,
+    /// The target makes its process.
+    Making,
+    /// So many bytes of its memory are there.
+    Copying(u64),
+    /// It cannot be moved for the moment, for this reason, and runs on.
+    Waiting(String),
+}
+
+/// A guest has been moved.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Moved {
+    /// The node that it has left, as the user has named it.
+    pub from: String,
+    /// The node on which it is.
+    pub to: String,
+    /// For how long it stood still.
+    pub pause: Duration,
+    /// Bytes of its memory that were copied.
+    pub bytes: u64,
+    /// The size of the group in which it moved; 1 if it shares no memory.
+    pub processes: usize,
+    /// The system call for which it had to come home.
+    pub for_call: Option<String>,
+    /// What its job had lost by waiting, if it came home because of that.
+    pub loss: Option<Loss>,
+}
+
+/// Hears how the move goes; an error ends it.
+pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
+
+/// Why a guest comes home.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Why<'a> {
+    /// Somebody wants it.
+    Asked,
+    /// Its node is about to shut down.
+    Drained,
+    /// It has made this call, which is possible only there.
+    Call(&'a str),
+    /// Its job only waits on the node. The guardian sends programs that compute back there, unless the job has a supervisor.
+    Waits(Loss, Option<&'a Guardian>),
+}
+
+impl<'a> Why<'a> {
+    fn guardian(self, agent: &'a Agent) -> Option<(&'a Agent, &'a Guardian)> {
+        match self {
+            Self::Waits(_, guardian) => Some((agent, guardian?)),
+            _ => None,
+        }
+    }
+
+    /// For the log.
+    fn text(self) -> String {
+        match self {
+            Self::Asked | Self::Drained => String::new(),
+            Self::Call(call) => format!(": {call} is possible only there"),
+            Self::Waits(Loss { trips, time }, _) => {
+                format!(
+                    ": its job had waited for home {trips} times in {:.1} s",
+                    time.as_secs_f64()
+                )
+            }
+        }
+    }
+}
+
+/// Where a process is to go.
+pub(super) enum Destination<'a, 'b> {
+    /// A place, its name as the user gave it, and the environment for ssh.
+    Node(&'a Place, &'a str, &'a [Vec<u8>]),
+    Home(Why<'a>, Option<&'a mut BeforeItRuns<'b>>),
+}
+
+impl Agent {
+    /// [Migrates](Self::migrate) a process to a node.
+    pub(super) fn move_guest(
+        self: &Arc<Self>,
+        pid: u32,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+        how: (Patience, &mut Watcher<'_>),
+    ) -> Result<Moved, String> {
+        self.migrate(pid, Destination::Node(place, name, environment), false, how)
+    }
+
+    /// [Migrates](Self::migrate) a guest home.
+    pub(super) fn bring_home(
+        self: &Arc<Self>,
+        pid: u32,
+        why: Why<'_>,
+        how: (Patience, &mut Watcher<'_>),
+    ) -> Result<Moved, String> {
+        self.migrate(pid, Destination::Home(why, None), false, how)
+    }
+
+    /// Moves a process and its group as soon as that is possible; with `force` also to a CPU that lacks features. The error
+    /// tells the user why the process is still where it was.
+    pub(super) fn migrate(
+        self: &Arc<Self>,
+        pid: u32,
+        mut to: Destination<'_, '_>,
+        force: bool,
+        (patience, watcher): (Patience, &mut Watcher<'_>),
+    ) -> Result<Moved, String> {
+        let mut driver = Driver {
+            pid,
+            force,
+            patience,
+            watcher,
+            movers: &self.movers,
+        };
+        loop {
+            // A call cannot do without its move, so it waits for another one to end.
+            let reserved = self
+                .movers
+                .begin(pid, matches!(to, Destination::Home(Why::Call(_), _)));
+            let result = reserved.and_then(|_reserved| match &mut to {
+                Destination::Node(place, name, environment) => {
+                    self.drive_to_node(&mut driver, (*place, *name), environment)
+                }
+                Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
+            });
+            match result {
+                Ok(moved) => return Ok(moved),
+                Err(refusal) => driver.patience.wait(refusal, driver.watcher)?,
+            }
+        }
+    }
+
+    fn drive_to_node(
+        self: &Arc<Self>,
+        driver: &mut Driver<'_, '_>,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+    ) -> Result<Moved, Refusal> {
+        let (pid, found) = (driver.pid, self.find_guest(driver.pid));
+        if found.is_none() {
+            refuse_foreign(pid, self.supervisor_above(pid).is_some())?;
+        }
+        let session = self
+            .session(place, 0, name, environment, None)
+            .map_err(|error| error.to_string())?;
+        let mut target = Node::new(&session);
+        match found {
+            Some((_, source)) if Arc::ptr_eq(&source, &session) => {
+                Err(format!("process {pid} is on {name} already").into())
+            }
+            Some((deputy, source)) => {
+                driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
+            }
+            None => driver.run(
+                &mut Natives::new(self, &session, (place, name, environment)),
+                &mut target,
+            ),
+        }
+    }
+
+    fn drive_home(
+        &self,
+        driver: &mut Driver<'_, '_>,
+        why: Why<'_>,
+        hook: Option<&mut BeforeItRuns<'_>>,
+    ) -> Result<Moved, Refusal> {
+        let (deputy, source) =
+            self.find_guest(driver.pid)
+                .ok_or_else(|| match crate::proc::start_of(driver.pid) {
+                    Some(_) => "it is at home",
+                    None => "there is no such process",
+                })?;
+        driver.run(
+            &mut Guests::new(&source, None, &deputy)?,
+            &mut Home::new(self, (&source, &deputy), why, hook),
+        )
+    }
+
+    fn find_guest(&self, pid: u32) -> Option<(Arc<DeputyEntry>, Arc<Session>)> {
+        self.sessions()
+            .into_iter()
+            .find_map(|session| Some((session.deputy(pid)?, session)))
+    }
+}
+
+impl DeputyEntry {
+    fn remember_move(&self, moved: &Moved) {
+        let (last, count) = &mut lock(&self.status).moves;
+        if last.len() >= MOVES_KEPT {
+            last.pop_front();
+        }
+        last.push_back(moved.clone());
+        *count += 1;
+    }
+}
+
+/// What a node says, or why it does not.
+pub(super) fn told<T>(node: &str, result: Result<Result<T, String>, CallError>) -> Result<T, String> {
+    match result {
+        Ok(result) => result.map_err(|why| presentable(&why)),
+        Err(error) => Err(format!("node {node}: {error}")),
+    }
+}
+
+/// What a node says of a guest that is to leave it, or why it does not.
+fn told_of_guest<T>(node: &str, result: Result<Result<T, Refusal>, CallError>) -> Result<T, Refusal> {
+    match result {
+        Ok(result) => result.map_err(|refusal| Refusal {
+            why: presentable(&refusal.why),
+            ..refusal
+        }),
+        Err(error) => Err(format!("node {node}: {error}").into()),
+    }
+}
