@@ -16,7 +16,7 @@ mkdir -p $XDG_CONFIG_HOME/containers tree/bin tree/etc tree/root tree/tmp
 mkdir -m 700 $XDG_RUNTIME_DIR
 printf '[storage]\ndriver = "vfs"\n' > $XDG_CONFIG_HOME/containers/storage.conf
 printf '[containers]\nnetns = "none"\nlog_driver = "none"\n[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"
-events_logger = "none"\nlock_type = "file"\npull_policy = "never"\n' > $XDG_CONFIG_HOME/containers/containers.conf
+events_logger = "none"\npull_policy = "never"\n' > $XDG_CONFIG_HOME/containers/containers.conf
 cp "$(command -v busybox)" tree/bin
 tree/bin/busybox --install tree/bin
 echo root:x:0:0::/root:/bin/sh > tree/etc/passwd
@@ -68,7 +68,13 @@ fn start_without(omitted: &str) -> Option<Podman> {
     Some(podman)
 }
 
+/// One test, because all podman stores of a user share their locks in `/dev/shm`.
 #[test]
+fn podman_recipe() {
+    the_documented_options_suffice();
+    exactly_the_missing_option_is_named();
+}
+
 fn the_documented_options_suffice() {
     let Some(podman) = start_without("") else { return };
     let job = "bash -c 'id -u; pwd; sha256sum image.tar; seq 1000 | sort -rn > out; head -1 out; exit 7'";
@@ -79,7 +85,6 @@ fn the_documented_options_suffice() {
     podman.expect(DOCTOR, 0);
 }
 
-#[test]
 fn exactly_the_missing_option_is_named() {
     for omitted in OPTIONS {
         let Some(podman) = start_without(omitted) else {
