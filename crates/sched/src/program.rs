@@ -22,6 +22,8 @@ pub(crate) const LEVELS: usize = 3;
 pub struct Program {
     name: String,
     keys: [u64; LEVELS],
+    /// The subject without its digits, which in the commands of workers are pids and descriptor numbers.
+    pattern: u64,
     /// The CPU that the program's arguments require.
     pub(crate) cpu: CpuMatch,
 }
@@ -65,10 +67,13 @@ impl Program {
             }
         }
         let kind = by_name.number(options).number(suffixes);
+        let mut letters = subject.unwrap_or_default().to_vec();
+        letters.retain(|byte| !byte.is_ascii_digit());
         let subject = kind.word(subject.unwrap_or_default());
         Self {
             name: String::from_utf8_lossy(name).into_owned(),
             keys: [subject.0, kind.0, by_name.0],
+            pattern: by_name.number(options).word(&letters).0,
             cpu: CpuMatch::Other,
         }
     }
@@ -85,7 +90,7 @@ impl Program {
 
     /// The key under which a fact about the runs with this subject is stored.
     pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
-        Key(self.keys[0]).word(fact.as_bytes()).0
+        Key(self.pattern).word(fact.as_bytes()).0
     }
 
     /// The last part of its path.
@@ -160,6 +165,13 @@ mod tests {
     fn interpreters_are_told_apart_by_their_scripts() {
         assert_ne!(keys("python3 build.py")[0], keys("python3 test.py")[0]);
         assert_eq!(keys("python3 build.py -v")[2], keys("python3")[2]);
+    }
+
+    #[test]
+    fn facts_hold_for_workers_with_other_descriptors() {
+        let key = |code| Program::new(b"python3", &["python3", "-c", code]).subject_fact_key("fact");
+        assert_eq!(key("spawn.main(7)"), key("spawn.main(12)"));
+        assert_ne!(key("spawn.main(7)"), key("print(7)"));
     }
 
     #[test]

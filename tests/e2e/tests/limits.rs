@@ -204,7 +204,7 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     assert_eq!(output(&arena, script), format!("100000 100000 {MEMORY}\nmoved\n"));
 
     let nodes: Vec<serde_json::Value> = serde_json::from_str(&output(&arena, "afield nodes --json")).unwrap();
-    let node = nodes.iter().find(|node| node["name"] == "node").unwrap();
+    let node = nodes.iter().find(|node| node["node"] == "node").unwrap();
     assert!(
         (1..=MEMORY).contains(&node["memory_bytes_free"].as_u64().unwrap()),
         "{node}"

@@ -25,7 +25,16 @@ pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
 impl FileService {
     /// Returns the limit file that an inode is for the process `pid`.
     pub(super) fn limit_file(&self, node: &Node, pid: u32) -> Option<LimitFile> {
-        let file = LimitFile::named(node.name()?.to_bytes())?;
+        let Some(name) = node.name() else {
+            // A guest that arrives from another node opens that session's placeholder by an alias.
+            let link = rustix::fs::readlink(&*proc_path(&*node.resident()?), Vec::new()).ok()?;
+            return LimitFile::named(
+                link.as_bytes()
+                    .strip_prefix(b"/memfd:")?
+                    .strip_suffix(b" (deleted)")?,
+            );
+        };
+        let file = LimitFile::named(name.to_bytes())?;
         let directory = self.descriptor(node.parent()?).ok()?;
         version_of_own_group(&*directory, pid).map(|_| file)
     }

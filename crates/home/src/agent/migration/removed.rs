@@ -102,6 +102,16 @@ impl Aliases {
             .map_err(|error| error.to_string())
     }
 
+    /// The inode number that the target has to find for a file. It differs from home's on a file system that has no
+    /// mount there. A directory must keep its number, because programs that walk trees compare it.
+    pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
+        let status = rustix::fs::fstat(file)?;
+        Ok(match status.st_mode & libc::S_IFMT {
+            libc::S_IFDIR => status.st_ino,
+            _ => self.target.files.inode_shown(status.st_dev, status.st_ino),
+        })
+    }
+
     /// A path by which the target can open a file: its own, or else an alias.
     pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, String> {
         let mut path =

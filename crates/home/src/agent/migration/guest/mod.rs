@@ -89,9 +89,7 @@ impl<'a> Guests<'a> {
                 Some(aliases),
             ) => {
                 let file = self.source.guests_file(std::mem::take(node), path, *inode)?;
-                *inode = rustix::fs::fstat(&file)
-                    .map_err(|errno| errno.to_string())?
-                    .st_ino;
+                *inode = aliases.expected_inode(&file).map_err(|errno| errno.to_string())?;
                 *path = aliases.path_to(file)?;
             }
             _ => {}
