@@ -149,7 +149,7 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
 
 /// Home knows what its children have used; what the process itself has used is known here.
 fn add_own_times(call: &Call, times: &mut [u8]) {
-    let Ok(text) = std::fs::read_to_string(format!("/proc/{}/stat", call.tid)) else {
+    let Ok(text) = afield_link::machine::read_proc(format!("/proc/{}/stat", call.tid)) else {
         return;
     };
     // The command's name is in parentheses and may hold anything.

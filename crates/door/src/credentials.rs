@@ -128,7 +128,7 @@ fn only_id(tid: i32, kind: &str) -> Option<u32> {
 
 /// A thread's status, and which ids of ours its world knows.
 fn read(tid: i32, kind: &str) -> Option<(String, String)> {
-    let status = fs::read_to_string(format!("/proc/{tid}/status")).ok()?;
+    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
     let map = fs::read_to_string(format!("/proc/{tid}/{kind}_map")).ok()?;
     Some((status, map))
 }

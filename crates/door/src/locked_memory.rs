@@ -43,7 +43,7 @@ fn exceeds_limit(call: &Notified) -> bool {
     let limit = limits
         .get(libc::RLIMIT_MEMLOCK as usize)
         .map_or(u64::MAX, |limit| limit.0);
-    let status = std::fs::read_to_string(format!("/proc/{}/status", call.tid)).unwrap_or_default();
+    let status = afield_link::machine::read_proc(format!("/proc/{}/status", call.tid)).unwrap_or_default();
     let bytes = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());

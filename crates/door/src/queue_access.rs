@@ -46,7 +46,7 @@ impl Door {
         if credentials::file_id(call.tid, nr::SETFSUID)? == 0 {
             return Some(true);
         }
-        let status = std::fs::read_to_string(format!("/proc/{}/status", call.tid)).ok()?;
+        let status = afield_link::machine::read_proc(format!("/proc/{}/status", call.tid)).ok()?;
         let [.., user] = credentials::ids_of(&status, "uid")?;
         let [.., group] = credentials::ids_of(&status, "gid")?;
         if call.number == nr::MQ_UNLINK {

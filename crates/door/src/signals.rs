@@ -35,7 +35,8 @@ impl Door {
     pub(super) fn has_executed(&self, pid: u32) -> bool {
         const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
         let leader = self.doors.mount.guests.leader_of(pid);
-        let stat = leader.and_then(|leader| std::fs::read_to_string(format!("/proc/{leader}/stat")).ok());
+        let stat =
+            leader.and_then(|leader| afield_link::machine::read_proc(format!("/proc/{leader}/stat")).ok());
         // The command's name is in parentheses and may hold anything.
         stat.as_ref()
             .and_then(|stat| stat.rsplit_once(')'))

@@ -215,7 +215,7 @@ impl Guests {
 
     /// The same for a thread that is not in the register yet, because the tracer is making it.
     pub fn is_new_thread_injected(&self, tid: i32) -> bool {
-        let status = std::fs::read_to_string(format!("/proc/{tid}/status")).unwrap_or_default();
+        let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).unwrap_or_default();
         let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
         let leader = leader.and_then(|leader| leader.trim().parse().ok());
         let pid = leader.and_then(|leader| self.pid_of(leader));
@@ -267,7 +267,7 @@ impl Guests {
 
 /// A thread's id in its own pid namespace, from `/proc/TID/status`.
 pub fn read_inner(tid: i32) -> Option<u32> {
-    let status = std::fs::read_to_string(format!("/proc/{tid}/status")).ok()?;
+    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     line.split_whitespace().last()?.parse().ok()
 }

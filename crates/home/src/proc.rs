@@ -49,7 +49,7 @@ pub fn open(entry: &str, flags: OFlags) -> io::Result<std::fs::File> {
 
 /// What a file says.
 pub fn read(entry: &str) -> io::Result<String> {
-    io::read_to_string(open(entry, OFlags::RDONLY)?)
+    Ok(String::from_utf8_lossy(&bytes(entry)?).into_owned())
 }
 
 /// The same for a file that need not be text.

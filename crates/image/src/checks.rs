@@ -1,5 +1,9 @@
 //! Detects process and thread state that no move carries.
 
+use std::fs::{self, File};
+use std::io::ErrorKind;
+
+use afield_abi::state::memory::MEMFD_EXECUTABLE;
 use afield_abi::state::process as rows;
 
 use crate::arch::{self, Call};
@@ -12,6 +16,15 @@ use crate::sys::{process, ptrace};
 
 /// Checks what is visible from outside. This comes first: an injected call could kill the process.
 pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
+    if File::open(format!("/proc/{leader}/pagemap"))
+        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    {
+        return Err(Refusal::state(rows::NOT_DUMPABLE, ""));
+    }
+    let executable = fs::read_link(format!("/proc/{leader}/exe")).unwrap_or_default();
+    if executable.as_os_str().as_encoded_bytes().starts_with(b"/memfd:") {
+        return Err(Refusal::state(MEMFD_EXECUTABLE, ""));
+    }
     let ids = Privileges::of(leader)?.ids();
     for &ThreadId { outer, inner } in threads {
         let refuse = |row| Err(Refusal::state(row, format!("thread {inner}")));

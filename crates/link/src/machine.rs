@@ -8,6 +8,14 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cgroup::{Groups, Memory};
 
+/// Reads a file of `/proc` that contains a thread's name, which need not be UTF-8: the kernel cuts it at 15 bytes.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn read_proc(path: impl AsRef<std::path::Path>) -> std::io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
+}
+
 /// CPU time of the CPUs that this process may use, since the machine was started.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuTimes {

@@ -109,7 +109,7 @@ pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -
 
 fn is_young(tid: i32) -> Option<bool> {
     const START_TIME: usize = 19;
-    let stat = fs::read_to_string(format!("/proc/{tid}/stat")).ok()?;
+    let stat = crate::machine::read_proc(format!("/proc/{tid}/stat")).ok()?;
     let start = stat
         .rsplit_once(')')?
         .1

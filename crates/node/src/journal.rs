@@ -102,7 +102,7 @@ pub struct Process {
 impl Process {
     /// A process that there is.
     pub fn of(pid: u32) -> Option<Self> {
-        let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let text = afield_link::machine::read_proc(format!("/proc/{pid}/stat")).ok()?;
         // The command's name, before that, may hold anything.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split(' ');

@@ -98,7 +98,7 @@ fn look(guests: &Guests, init: u32) -> Option<Look> {
 fn children_time(process: u32) -> Duration {
     /// Of `/proc/PID/stat`, counted behind the name.
     const CHILDREN_TIMES: usize = 13;
-    let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let text = afield_link::machine::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
     let fields = text
         .rsplit(')')
         .next()

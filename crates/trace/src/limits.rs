@@ -212,7 +212,7 @@ fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
 /// True unless a thread has filters of its own, which could forbid it to install ours.
 pub(super) fn is_free(tid: i32, ours: usize) -> bool {
     let filters = |thread: &str| {
-        let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+        let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
         let line = status
             .lines()
             .find_map(|line| line.strip_prefix("Seccomp_filters:"))?;

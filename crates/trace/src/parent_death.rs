@@ -133,7 +133,7 @@ impl Tracer {
 
 /// Whether the kernel has a thread end, or is about to: it kills all others when one ends the process.
 fn ends(tid: i32) -> bool {
-    std::fs::read_to_string(format!("/proc/{tid}/stat"))
+    afield_link::machine::read_proc(format!("/proc/{tid}/stat"))
         .ok()
         .and_then(|stat| fate(&stat))
         .is_none_or(|(flags, pending)| flags & EXITING != 0 || pending & 1 << (libc::SIGKILL - 1) != 0)

@@ -171,6 +171,16 @@ PROBE(REMOVED_FILE_UNREADABLE) {
     puts(memory);
 }
 
+PROBE(MEMFD_EXECUTABLE) {
+    if (strcmp(program_invocation_name, "copy")) {
+        int copy = MUST(memfd_create("program", MFD_CLOEXEC));
+        MUST(sendfile(copy, open("/proc/self/exe", O_RDONLY | O_CLOEXEC), NULL, 1 << 30));
+        MUST(fexecve(copy, (char *[]){"copy", "MEMFD_EXECUTABLE", NULL}, environ));
+    }
+    move_here();
+    puts("alive");
+}
+
 PROBE(ADVICE) {
     int advice[] = {MADV_HUGEPAGE, MADV_NOHUGEPAGE, MADV_DONTFORK,   MADV_WIPEONFORK,
                     MADV_DONTDUMP, MADV_MERGEABLE,  MADV_SEQUENTIAL, MADV_RANDOM};

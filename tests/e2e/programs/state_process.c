@@ -13,6 +13,7 @@
 #include <linux/securebits.h>
 #include <sched.h>
 #include <sys/epoll.h>
+#include <sys/eventfd.h>
 #include <sys/fsuid.h>
 #include <sys/personality.h>
 #include <sys/prctl.h>
@@ -153,7 +154,7 @@ static void named_thread(void) {
     void *before, *after;
     size_t length;
     char name[16];
-    MUST(prctl(PR_SET_NAME, "worker"));
+    MUST(prctl(PR_SET_NAME, "cut off \xc3"));
     MUST(syscall(SYS_get_robust_list, 0, &before, &length));
     await_move();
     MUST(prctl(PR_GET_NAME, name));
@@ -161,7 +162,10 @@ static void named_thread(void) {
     printf("%s %d %d\n", name, local, before == after);
 }
 
-PROBE(THREADS) { move_with_thread(named_thread); }
+PROBE(THREADS) {
+    MUST(prctl(PR_SET_NAME, "not UTF-8 \xff"));
+    move_with_thread(named_thread);
+}
 
 // Holds locks that record its id, one kind after the other, while the move begins.
 static void locking_thread(void) {
@@ -240,6 +244,18 @@ PROBE(SIGNAL_ACTIONS) {
     sigaction(SIGUSR1, NULL, &action);
     sigaltstack(NULL, &found);
     printf("%d %x %d %d\n", handled, action.sa_flags, sigismember(&action.sa_mask, SIGUSR2), found.ss_sp == stack.ss_sp);
+}
+
+// From home, the eventfd stays there. Signals must still not interrupt writes that do not wait.
+PROBE(SIGNAL_ACTIONS__without_restart) {
+    int counter = MUST(eventfd(0, 0)), failures = 0;
+    MUST(sigaction(SIGALRM, &(struct sigaction){.sa_handler = count_signal}, NULL));
+    move_here();
+    ualarm(1000, 1000);
+    for (int i = 0; i < 1000; i++)
+        failures += eventfd_write(counter, 1) != 0;
+    signal(SIGALRM, SIG_IGN);
+    CALL(failures);
 }
 
 // Queues a signal without a sender, as one from outside a pid namespace looks.

@@ -612,7 +612,7 @@ def run(cell):
     def collect(message):
         printed.append(message['content'].get('text', ''))
         if 'waiting' in printed[-1]: os.kill(int(sys.argv[1]), signal.SIGINT)
-    reply = client.execute_interactive(cell, output_hook=collect, stop_on_error=False)['content']
+    reply = client.execute_interactive(cell, output_hook=collect, stop_on_error=False, timeout=120)['content']
     return reply.get('ename', ''.join(printed).strip())
 run('import subprocess, time; squares = []'); open('ready', 'w').close()
 i, wrong = 0, []
@@ -630,7 +630,7 @@ print('wrong:', wrong)";
 #[ignore = "long run"]
 fn jupyter() {
     let script = "$AF python3 -m ipykernel_launcher -f $PWD/kernel.json > log 2>&1 & p=$!; until [ -s kernel.json ]; do sleep 0.05; done
-        python3 notebook.py $p & c=$!; until [ -e ready ]; do sleep 0.05; done; PAUSE=0.5 wander; wait $c; kill $p; wait $p; echo $?; rm log kernel.json";
+        python3 notebook.py $p & c=$!; until [ -e ready ]; do sleep 0.05; done; PAUSE=0.5 wander; wait $c || cat log; kill $p; wait $p; echo $?; rm log kernel.json";
     let kernel = "/usr/lib/python3/dist-packages/ipykernel";
     moved("jupyter", kernel, script, &[("notebook.py", NOTEBOOK)], (5, 30));
 }

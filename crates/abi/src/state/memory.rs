@@ -12,6 +12,7 @@ rows! {
     REMOVED_FILE: CARRIED, "an executable, library or read-only mapped file that was removed or replaced",
         "it keeps the old contents, which `/proc` may show under another name";
     REMOVED_FILE_UNREADABLE: [Refused, Carried, Carried], "mapped pages of a removed file that cannot be read", "";
+    MEMFD_EXECUTABLE: REFUSED, "a memfd as its executable", "execute it from a file";
     ADVICE: CARRIED, "`madvise` flags, `MAP_NORESERVE`, `MAP_GROWSDOWN` or `MAP_DROPPABLE`",
         "as far as the target's kernel has them";
     GUARDS: CARRIED, "guard pages (`MADV_GUARD_INSTALL`)", "before Linux 6.13 they become `PROT_NONE`";

@@ -174,7 +174,7 @@ fn parent_of(pid: u32) -> Option<u32> {
 
 /// A field of `/proc/PID/stat` by its number in proc(5), from the third on: the command's name, before that, may hold anything.
 fn stat_field(pid: u32, number: usize) -> Option<String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = afield_link::machine::read_proc(format!("/proc/{pid}/stat")).ok()?;
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_ascii_whitespace().nth(number - 3).map(str::to_owned)
 }

@@ -162,7 +162,7 @@ fn groups_of(pid: u32, uid: u32) -> Vec<u32> {
     if pid == 0 {
         return Vec::new();
     }
-    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else {
+    let Ok(status) = afield_link::machine::read_proc(format!("/proc/{pid}/status")) else {
         return Vec::new();
     };
     let field = |name: &str| {

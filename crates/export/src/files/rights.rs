@@ -25,7 +25,7 @@ pub struct Rights {
 impl Rights {
     /// Those of a process; `None` if it is gone.
     pub fn of(pid: u32) -> Option<Self> {
-        Self::parse(&std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
+        Self::parse(&afield_link::machine::read_proc(format!("/proc/{pid}/status")).ok()?)
     }
 
     fn parse(status: &str) -> Option<Self> {

@@ -34,7 +34,7 @@ const GUEST_CAPABILITIES: u64 = 1 << CAP_CHOWN
 /// Has the calling thread ask for files as a guest does. A page of a guest's memory may be one of a file that is not here yet: FUSE takes no request from an id
 /// that the world does not know, as those of a session that runs as root are.
 pub fn ask_for_files_as(guest: i32) -> io::Result<()> {
-    let status = std::fs::read_to_string(format!("/proc/{guest}/status"))?;
+    let status = afield_link::machine::read_proc(format!("/proc/{guest}/status"))?;
     for (name, call) in [("Gid:", libc::SYS_setfsgid), ("Uid:", libc::SYS_setfsuid)] {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         let id = line.and_then(|line| line.split_whitespace().last()?.parse::<u32>().ok());
@@ -72,7 +72,7 @@ fn capability_sets(sets: [u64; 3]) -> [u32; 8] {
 
 /// Effective, permitted and inheritable capabilities of a thread.
 fn capabilities_of(tid: i32) -> Option<[u64; 3]> {
-    let status = std::fs::read_to_string(format!("/proc/{tid}/status")).ok()?;
+    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
     let set = |name| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         u64::from_str_radix(line.trim(), 16).ok()

@@ -204,7 +204,7 @@ pub fn waits(tid: i32) -> Option<u64> {
 }
 
 fn status(tid: i32, name: &str) -> Option<String> {
-    let status = std::fs::read_to_string(format!("/proc/{tid}/status")).ok()?;
+    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     Some(value.trim().to_owned())
 }

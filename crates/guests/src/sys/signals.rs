@@ -94,7 +94,7 @@ pub const STOPS: u64 = bit(libc::SIGSTOP) | bit(libc::SIGTSTP) | bit(libc::SIGTT
 impl State {
     /// Reads the state of a thread.
     pub fn of(tid: i32) -> io::Result<Self> {
-        let text = std::fs::read_to_string(format!("/proc/{tid}/status"))?;
+        let text = afield_link::machine::read_proc(format!("/proc/{tid}/status"))?;
         let mut state = Self::default();
         for line in text.lines() {
             let Some((key, value)) = line.split_once(':') else {

@@ -74,7 +74,7 @@ fn is_pending(pid: u32, signal: i32) -> bool {
 
 /// Signals that wait for a process, or its main thread; `None` if it is stopped or gone.
 pub(super) fn pending(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
     let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
     let signals = |name| u64::from_str_radix(value(name)?.trim(), 16).ok();
     let runs = !value("State:")?.trim_start().starts_with(['T', 't', 'Z', 'X']);

@@ -586,7 +586,19 @@ impl Deputy {
             let position = operation.position().map(|offset| offset + done as i64);
             let result = self.with_terminal(operation, || {
                 operation.transfer(worker, |flag| {
-                    object::write(flag, operation.file(), data.after(done), position)
+                    let write =
+                        |flag: &Flag| object::write(flag, operation.file(), data.after(done), position);
+                    match write(flag) {
+                        // A signal only interrupts a write that waits. ZeroMQ aborts if one to an eventfd fails.
+                        Err(libc::EINTR)
+                            if operation.handle.sort != Sort::Terminal
+                                && data.length() <= libc::PIPE_BUF
+                                && !ready_for(operation.file(), PollFlags::OUT).is_empty() =>
+                        {
+                            write(&Flag::default())
+                        }
+                        result => result,
+                    }
                 })
             });
             match result {

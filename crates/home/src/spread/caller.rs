@@ -188,7 +188,7 @@ pub fn parent(process: u32) -> Option<u32> {
 
 /// The parent of a process, and what it has used; also of one that has ended and was not waited for.
 pub fn state(process: u32) -> Option<(u32, Usage)> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).ok()?;
     let mut fields = stat.get(stat.rfind(')')? + 2..)?.split_ascii_whitespace();
     let is_ready = fields.next() == Some("R");
     // From the fourth one of proc(5) on.
@@ -209,7 +209,7 @@ pub fn state(process: u32) -> Option<(u32, Usage)> {
 
 /// Whether a process is stopped.
 pub fn is_stopped(process: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
     stat.rfind(')')
         .and_then(|end| stat.get(end + 2..))
         .is_some_and(|state| state.starts_with('T'))
@@ -227,7 +227,7 @@ pub fn ready_thread(process: u32) -> Option<u32> {
 
 /// Whether a thread has a system-call filter besides that of its supervisor.
 pub fn has_other_filter(thread: u32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+    let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
     let count = status
         .lines()
         .find_map(|line| line.strip_prefix("Seccomp_filters:"));
@@ -236,7 +236,7 @@ pub fn has_other_filter(thread: u32) -> bool {
 
 /// The process of a thread.
 pub fn process_of(thread: u32) -> Option<u32> {
-    let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
     line.trim().parse().ok()
 }

@@ -334,7 +334,7 @@ pub const EVENT_STOP: i32 = 128;
 
 /// Whether a process cannot gain privileges by what it executes (`no_new_privs`).
 pub fn is_without_new_privileges(thread: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| {
+    afield_link::machine::read_proc(format!("/proc/{thread}/status")).is_ok_and(|status| {
         status.lines().any(|line| {
             line.strip_prefix("NoNewPrivs:")
                 .is_some_and(|value| value.trim() == "1")

@@ -246,7 +246,7 @@ struct Status {
 
 impl Status {
     fn of(leader: i32) -> Result<Self, Refusal> {
-        let text = std::fs::read_to_string(format!("/proc/{leader}/status"))?;
+        let text = afield_link::machine::read_proc(format!("/proc/{leader}/status"))?;
         let value = |name: &str| {
             text.lines()
                 .find_map(|line| line.strip_prefix(name))

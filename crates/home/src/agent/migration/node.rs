@@ -38,7 +38,8 @@ impl<'a> Node<'a> {
         let pid = guest.spawn.pid;
         self.session.tell_of_mounts().map_err(|error| error.to_string())?;
         let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(failed("its status"))?;
+        let status =
+            afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(failed("its status"))?;
         for (name, ids) in [("Uid:", 0..3), ("Gid:", 3..6)] {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
             let words = line.unwrap_or_default().split_whitespace();

@@ -9,6 +9,7 @@ use afield_export::files::rights::Rights;
 use afield_image::sys::ptrace;
 use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
 use afield_link::frame::Kind;
+use afield_link::moving::Refusal;
 use afield_link::wire;
 use afield_link::wire::Inherited;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -156,15 +157,15 @@ impl Homecoming<'_> {
     }
 
     /// Has the deputy open everything, and a child of it try the restore.
-    pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), String> {
+    pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
         self.refuse_ids(guest)?;
         let trial = self.ask(ToDeputy::Return(Box::new(guest.luggage.clone())))?;
         guest.image.credentials = Some(trial.credentials.clone());
-        trial.run(&guest.image, &guest.parts())
+        Ok(trial.run(&guest.image, &guest.parts())?)
     }
 
     /// Threads that cannot have their ids are a reason to stay as long as there is a guest.
-    fn refuse_ids(&self, guest: &Guest) -> Result<(), String> {
+    fn refuse_ids(&self, guest: &Guest) -> Result<(), Refusal> {
         let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
         let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;
         let chooses = rights.sets()[0] & CHOOSES_IDS != 0;
@@ -174,9 +175,14 @@ impl Homecoming<'_> {
         if chooses && others.iter().all(|thread| is_free(thread.id)) {
             return Ok(());
         }
+        if let Some(id) = guest.image.lock_holder(guest.precopy.iter().chain(&guest.pieces)) {
+            let why =
+                format!("thread {id} holds a lock that records its id, and would get another id at home");
+            return Err(Refusal::temporary(why));
+        }
         match afield_image::notes_ids(&guest.image, guest.precopy.iter().chain(&guest.pieces)) {
             true => Ok(()),
-            false => Err(afield_image::Refusal::ThreadIds.to_string()),
+            false => Err(afield_image::Refusal::ThreadIds.to_string().into()),
         }
     }
 

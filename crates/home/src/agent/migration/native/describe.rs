@@ -49,7 +49,8 @@ impl Captured {
             ref inventory,
             ..
         } = *self;
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(|_| "it has ended")?;
+        let status =
+            afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(|_| "it has ended")?;
         let umask = status
             .lines()
             .find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
