@@ -30,7 +30,7 @@ pub fn make_room(pid: u32) -> Result<bool, String> {
         return Ok(true);
     }
     Err(format!(
-        "pid {pid} exceeds the node's limit of {current}; run `sysctl kernel.pid_max={LIMIT}` on the node"
+        "pid {pid} exceeds the node's limit of {current} (run `sysctl kernel.pid_max={LIMIT}` there)"
     ))
 }
 

@@ -17,8 +17,8 @@ use super::nodes::{Identity, Node, stat_descriptor};
 use super::validity::Standing;
 use super::{FileService, Result, proc_path};
 
-/// Memory files that stand in for limit files which home's groups lack. They read as "no limit", which
-/// is correct for a process that comes home with one open.
+/// Memory files that stand in for limit files which home's groups lack. Like real ones they have size 0:
+/// `copy_file_range` and `splice` would cut the contents off at any other size.
 #[derive(Debug, Default)]
 pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
 
@@ -57,7 +57,6 @@ impl FileService {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(slot) => {
                 let new = rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-                rustix::io::write(&new, file.contents(None, None).as_bytes())?;
                 rustix::fs::fchmod(&new, Mode::from_raw_mode(0o444))?;
                 rustix::fs::fcntl_add_seals(&new, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK)?;
                 slot.insert(new)
