@@ -161,84 +161,9 @@ pub struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// Turns a stream of bytes, in pieces of any size, into frames. Pure: it never reads by itself.
-///
-/// Feed with [`Decoder::feed`], then take frames with [`Decoder::next_frame`] until it gives `None`. After an error the
-/// stream has no defined position and has to be given up.
-#[derive(Debug, Default)]
-pub struct Decoder {
-    /// Bytes not yet turned into frames; those before `start` are spent.
-    buffer: Vec<u8>,
-    /// Offset of the first unspent byte.
-    start: usize,
-}
-
-impl Decoder {
-    /// Adds bytes as they came.
-    pub fn feed(&mut self, bytes: &[u8]) {
-        if self.start > 0 && self.start * 2 >= self.buffer.len() {
-            self.buffer.drain(..self.start);
-            self.start = 0;
-        }
-        self.buffer.extend_from_slice(bytes);
-    }
-
-    /// The next whole frame, if its bytes are here.
-    pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
-        let unspent = &self.buffer[self.start..];
-        let Some((head, rest)) = unspent.split_first_chunk::<HEADER_BYTES>() else {
-            return Ok(None);
-        };
-        let head = decode_head(head)?;
-        let Some(payload) = rest.get(..head.length) else {
-            return Ok(None);
-        };
-        let frame = Frame {
-            kind: head.kind,
-            id: head.id,
-            payload: payload.to_vec(),
-        };
-        self.start += HEADER_BYTES + head.length;
-        Ok(Some(frame))
-    }
-
-    /// Bytes that wait for the rest of their frame.
-    pub fn pending_bytes(&self) -> usize {
-        self.buffer.len() - self.start
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn encoded(kind: Kind, id: u64, payload: &[u8]) -> Vec<u8> {
-        let mut bytes = encode_head(kind, id, payload.len()).unwrap().to_vec();
-        bytes.extend_from_slice(payload);
-        bytes
-    }
-
-    #[test]
-    fn frames_survive_any_cut() {
-        let mut stream = Vec::new();
-        for id in 0..20u64 {
-            stream.extend(encoded(Kind::Call, id, &vec![id as u8; id as usize * 7]));
-        }
-        for piece in [1, 2, 3, 15, 16, 17, 100, 10_000] {
-            let mut decoder = Decoder::default();
-            let mut seen = 0;
-            for bytes in stream.chunks(piece) {
-                decoder.feed(bytes);
-                while let Some(frame) = decoder.next_frame().unwrap() {
-                    assert_eq!(frame.id, seen);
-                    assert_eq!(frame.payload, vec![seen as u8; seen as usize * 7]);
-                    seen += 1;
-                }
-            }
-            assert_eq!(seen, 20);
-            assert_eq!(decoder.pending_bytes(), 0);
-        }
-    }
 
     #[test]
     fn a_peer_cannot_announce_too_much() {
@@ -251,45 +176,5 @@ mod tests {
         let mut head = encode_head(Kind::Call, 1, 0).unwrap();
         head[6] = 1;
         assert_eq!(decode_head(&head), Err(FrameError::Reserved));
-    }
-
-    /// Garbage from a peer: mutations of good streams and plain noise, from fixed seeds. The decoder must come to an
-    /// end with frames or an error and never hold more than it was fed.
-    #[test]
-    fn garbage_is_an_error_or_a_frame() {
-        let mut state = 0x9e37_79b9_7f4a_7c15u64;
-        let mut random = move || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state
-        };
-        for _ in 0..20_000 {
-            let mut stream = Vec::new();
-            for _ in 0..random() % 4 {
-                let length = random() % 64;
-                let payload: Vec<u8> = (0..length).map(|_| random() as u8).collect();
-                stream.extend(encoded(Kind::File, random(), &payload));
-            }
-            for _ in 0..random() % 6 {
-                if !stream.is_empty() {
-                    let at = random() as usize % stream.len();
-                    stream[at] = random() as u8;
-                }
-            }
-            let mut decoder = Decoder::default();
-            let piece = 1 + random() as usize % 40;
-            'stream: for bytes in stream.chunks(piece) {
-                decoder.feed(bytes);
-                loop {
-                    match decoder.next_frame() {
-                        Ok(Some(_)) => {}
-                        Ok(None) => break,
-                        Err(_) => break 'stream,
-                    }
-                }
-                assert!(decoder.pending_bytes() <= stream.len());
-            }
-        }
     }
 }

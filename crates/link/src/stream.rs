@@ -5,7 +5,7 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::Shutdown;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -80,13 +80,6 @@ pub enum Socket {
     Carried(Carrier),
     /// Between home and its embedded node.
     Unix(UnixStream),
-}
-
-impl Socket {
-    /// Adopts a descriptor that is a Unix stream socket, as an embedded node is handed.
-    pub fn from_unix(descriptor: OwnedFd) -> Self {
-        Self::Unix(UnixStream::from(descriptor))
-    }
 }
 
 /// A socketpair's end.
@@ -328,13 +321,8 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, None)
     }
 
-    /// Writes a frame that `stream` (a process) waits for and that nothing sent later depends on, such as a file's data. If it is
-    /// large, what is sent later may overtake it, and streams share the link evenly.
-    pub fn write_data(&self, stream: u32, kind: Kind, id: u64, parts: &[&[u8]]) -> Result<(), LinkError> {
-        self.write(data_class(stream, parts), kind, id, parts, None)
-    }
-
-    /// The same, and at once after it what `answer` says: neither overtakes the other.
+    /// Writes a frame that `stream` (a process) waits for, such as file data, directly followed by the trailer
+    /// of `answer`. Later frames may overtake a large one, and streams share the link evenly.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -704,7 +692,9 @@ pub(crate) mod tests {
             .unwrap();
         say(b"12345");
         writer.write_ahead().unwrap();
-        writer.write_data(8, Kind::FileReply, 4, &[&bulk]).unwrap();
+        writer
+            .write(data_class(8, &[&bulk]), Kind::FileReply, 4, &[&bulk], None)
+            .unwrap();
         writer.write_frame(Kind::Call, 5, &[]).unwrap();
         assert_eq!(taken(reader), (Kind::Call, 1, 5));
         assert_eq!(taken(reader), (Kind::Invalidate, 0, 2));

@@ -1,7 +1,7 @@
 //! A server: what it has to execute, and what it remembers.
 //!
 //! * queries: [`Server::bindings`], [`Server::remembered_bytes`], [`Server::executing`], [`Server::next_time`].
-//! * input: [`Server::handle`], [`Server::complete`], [`Server::handle_time`], [`Server::client_lost`].
+//! * input: [`Server::handle`], [`Server::complete`], [`Server::handle_time`].
 //! * output, to be taken after every input: [`Server::next_transmit`], [`Server::next_event`].
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -214,19 +214,6 @@ impl Server {
         if wanted {
             let to = bound.address;
             self.transmits.push_back(Transmit { to, bytes: reply });
-        }
-    }
-
-    /// The transport says that a client is gone.
-    pub fn client_lost(&mut self, address: Address) {
-        let lost: Vec<Binding> = self
-            .bindings
-            .iter()
-            .filter(|(_, bound)| bound.address == address)
-            .map(|(binding, _)| *binding)
-            .collect();
-        for binding in lost {
-            self.forget(binding);
         }
     }
 

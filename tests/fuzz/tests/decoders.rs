@@ -5,7 +5,7 @@ use afield_abi::fuse::Attributes;
 use afield_fuzz::run;
 use afield_link::contents::{self, Contents, Told, hash};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
-use afield_link::frame::{self, Decoder, HEADER_BYTES, Kind, PAYLOAD_BYTES_MAX};
+use afield_link::frame::{self, HEADER_BYTES, Kind, PAYLOAD_BYTES_MAX};
 use afield_link::invalidation::{self, Change};
 use afield_link::post_op::{self, AFTER_MAX, After, NAMES, PLAIN};
 use afield_link::prefetch::{self, Item, Question};
@@ -41,36 +41,20 @@ fn hello() -> Hello {
 }
 
 #[test]
-fn frames() {
-    let mut stream = Vec::new();
-    for (kind, payload) in [
-        (Kind::Call, &b"payload"[..]),
-        (Kind::Control, b""),
-        (Kind::File, &[7; 100]),
-    ] {
-        stream.extend(frame::encode_head(kind, 5, payload.len()).unwrap());
-        stream.extend(payload);
-    }
-    run(&[stream], |random, bytes| {
-        let mut decoder = Decoder::default();
-        let mut again = Vec::new();
-        for piece in bytes.chunks(1 + random.below(40)) {
-            decoder.feed(piece);
-            loop {
-                match decoder.next_frame() {
-                    Ok(Some(frame)) => {
-                        assert!(frame.payload.len() <= PAYLOAD_BYTES_MAX);
-                        again.extend(frame::encode_head(frame.kind, frame.id, frame.payload.len()).unwrap());
-                        again.extend(frame.payload);
-                    }
-                    Ok(None) => break,
-                    Err(_) => return,
-                }
-            }
-            assert!(decoder.pending_bytes() <= bytes.len());
+fn frame_headers() {
+    let headers = [
+        (Kind::Call, 7),
+        (Kind::Control, 0),
+        (Kind::File, PAYLOAD_BYTES_MAX),
+    ]
+    .map(|(kind, length)| frame::encode_head(kind, 5, length).unwrap().to_vec());
+    run(&headers, |_, bytes| {
+        if let Some(header) = bytes.first_chunk::<HEADER_BYTES>()
+            && let Ok(head) = frame::decode_head(header)
+        {
+            assert!(head.length <= PAYLOAD_BYTES_MAX);
+            assert_eq!(frame::encode_head(head.kind, head.id, head.length), Ok(*header));
         }
-        assert_eq!(bytes[..again.len()], again[..]);
-        assert!(bytes.len() - again.len() == decoder.pending_bytes() || bytes.len() < HEADER_BYTES);
     });
 }
 

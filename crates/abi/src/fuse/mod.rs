@@ -208,18 +208,10 @@ pub mod init_flag {
     pub const POSIX_LOCKS: u64 = 1 << 1;
     /// `O_TRUNC` is passed to the server's open.
     pub const ATOMIC_O_TRUNC: u64 = 1 << 3;
-    /// The server looks up "." and "..".
-    pub const EXPORT_SUPPORT: u64 = 1 << 4;
     /// Writes may exceed 4 KiB.
     pub const BIG_WRITES: u64 = 1 << 5;
     /// The server applies the caller's umask.
     pub const DONT_MASK: u64 = 1 << 6;
-    /// `splice` to the device is possible.
-    pub const SPLICE_WRITE: u64 = 1 << 7;
-    /// `splice` may move pages.
-    pub const SPLICE_MOVE: u64 = 1 << 8;
-    /// `splice` from the device is possible.
-    pub const SPLICE_READ: u64 = 1 << 9;
     /// `flock` is the server's.
     pub const FLOCK_LOCKS: u64 = 1 << 10;
     /// `ioctl` on directories is passed on.
@@ -234,26 +226,18 @@ pub mod init_flag {
     pub const ASYNC_DIRECT_IO: u64 = 1 << 15;
     /// Writes are gathered in the page cache.
     pub const WRITEBACK_CACHE: u64 = 1 << 16;
-    /// `ENOSYS` to an open means that none are needed.
-    pub const NO_OPEN_SUPPORT: u64 = 1 << 17;
     /// Lookups and listings of one directory at the same time.
     pub const PARALLEL_DIRECTORY_OPERATIONS: u64 = 1 << 18;
     /// The server removes set-id bits and capabilities on write, chown and truncate, always.
     pub const HANDLE_KILLPRIV: u64 = 1 << 19;
     /// The kernel evaluates POSIX access control lists.
     pub const POSIX_ACL: u64 = 1 << 20;
-    /// Reading an aborted device gives `ECONNABORTED`.
-    pub const ABORT_ERROR: u64 = 1 << 21;
     /// [`max_pages`](super::InitReply::max_pages) counts.
     pub const MAX_PAGES: u64 = 1 << 22;
     /// Targets of symbolic links are cached.
     pub const CACHE_SYMLINKS: u64 = 1 << 23;
-    /// `ENOSYS` to an open of a directory means that none are needed.
-    pub const NO_OPENDIR_SUPPORT: u64 = 1 << 24;
     /// Cached pages are only dropped by notification.
     pub const EXPLICIT_INVALIDATE_DATA: u64 = 1 << 25;
-    /// [`map_alignment`](super::InitReply::map_alignment) counts.
-    pub const MAP_ALIGNMENT: u64 = 1 << 26;
     /// Submounts are mounted by themselves.
     pub const SUBMOUNTS: u64 = 1 << 27;
     /// The server removes set-id bits as told by request flags.
@@ -262,26 +246,10 @@ pub mod init_flag {
     pub const SETXATTR_EXTENDED: u64 = 1 << 29;
     /// `flags2` counts.
     pub const INIT_EXTENDED: u64 = 1 << 30;
-    /// A security context follows requests that create.
-    pub const SECURITY_CONTEXT: u64 = 1 << 32;
-    /// DAX is chosen per node.
-    pub const HAS_INODE_DAX: u64 = 1 << 33;
-    /// A supplementary group follows requests that create.
-    pub const CREATE_SUPPLEMENTARY_GROUP: u64 = 1 << 34;
-    /// [`EXPIRE_ONLY`](super::EXPIRE_ONLY) is understood.
-    pub const HAS_EXPIRE_ONLY: u64 = 1 << 35;
     /// Shared mappings of files opened with [`DIRECT_IO`](super::open_reply_flag::DIRECT_IO).
     pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
     /// Files may be backed by descriptors of the server.
     pub const PASSTHROUGH: u64 = 1 << 37;
-    /// The mount cannot be exported.
-    pub const NO_EXPORT_SUPPORT: u64 = 1 << 38;
-    /// [`Resend`](super::Notification::Resend) is understood.
-    pub const HAS_RESEND: u64 = 1 << 39;
-    /// The mount may be mapped to other ids.
-    pub const ALLOW_IDMAP: u64 = 1 << 40;
-    /// Requests may come over io_uring.
-    pub const OVER_IO_URING: u64 = 1 << 41;
     /// [`request_timeout`](super::InitReply::request_timeout) counts.
     pub const REQUEST_TIMEOUT: u64 = 1 << 42;
 }
@@ -292,14 +260,10 @@ pub mod open_reply_flag {
     pub const DIRECT_IO: u32 = 1 << 0;
     /// Keep what is cached of the file.
     pub const KEEP_CACHE: u32 = 1 << 1;
-    /// The file cannot seek.
-    pub const NON_SEEKABLE: u32 = 1 << 2;
     /// Cache the directory's entries.
     pub const CACHE_DIRECTORY: u32 = 1 << 3;
     /// The file has no position at all.
     pub const STREAM: u32 = 1 << 4;
-    /// No `FLUSH` when a descriptor is closed.
-    pub const NO_FLUSH: u32 = 1 << 5;
     /// Direct writes of one node may overlap in time.
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
     /// Reads and writes go to the backing file.
@@ -477,8 +441,6 @@ pub const SYNC_DATA_ONLY: u32 = 1 << 0;
 
 /// Bits of [`Attributes::flags`].
 pub mod attribute_flag {
-    /// The root of a submount.
-    pub const SUBMOUNT: u32 = 1 << 0;
     /// DAX is to be used.
     pub const DAX: u32 = 1 << 1;
 }
@@ -491,9 +453,6 @@ pub const SET_EXTENDED_ACL_KILL_SGID: u32 = 1 << 0;
 
 /// Bit of [`NotifyInvalidateEntry::flags`]: the name expires but is not dropped.
 pub const EXPIRE_ONLY: u32 = 1 << 0;
-
-/// Bytes of [`SetExtendedRequest`] if [`init_flag::SETXATTR_EXTENDED`] was not agreed on.
-pub const SET_EXTENDED_SHORT_BYTES: usize = 8;
 
 /// Flag that `execve` adds to an open file's flags when it opens a program (`__FMODE_EXEC`).
 pub const OPEN_FOR_EXECUTION: u32 = 0x20;

@@ -19,14 +19,6 @@ pub const FLAGS_NEEDED: u64 = init_flag::INIT_EXTENDED
     // The long form of a request.
     | init_flag::SETXATTR_EXTENDED;
 
-/// These make things faster.
-pub const FLAGS_WANTED: u64 = init_flag::ASYNC_READ
-    | init_flag::ASYNC_DIRECT_IO
-    | init_flag::PARALLEL_DIRECTORY_OPERATIONS
-    | init_flag::DO_READDIRPLUS
-    | init_flag::READDIRPLUS_AUTO
-    | init_flag::DIRECT_IO_ALLOW_MMAP;
-
 /// With these the answers would be wrong: writes that home does not see, or permissions decided by the node. So they would be with targets of links
 /// remembered for good (`CACHE_SYMLINKS`) where these change: in `/proc` and its kin.
 pub const FLAGS_EXCLUDED: u64 = init_flag::WRITEBACK_CACHE

@@ -220,19 +220,9 @@ impl Core {
         &self.limits
     }
 
-    /// Waits for so long for the peer to come back, from now on.
-    pub fn set_grace(&mut self, grace: Duration) {
-        self.limits.grace = grace;
-    }
-
     /// Where the session stands.
     pub fn phase(&self) -> Phase {
         self.phase
-    }
-
-    /// The attempt that the last good connection was.
-    pub fn epoch(&self) -> u64 {
-        self.epoch
     }
 
     /// Pieces received, for the first words of a new connection.
