@@ -1,7 +1,6 @@
 //! What crosses between kernel, node and home, as data.
 
 pub mod arch;
-pub mod elf;
 pub mod errno;
 pub mod filter;
 pub mod fuse;

@@ -1,6 +1,5 @@
 //! Everything that a peer can send, or that a crash can leave behind, damaged.
 
-use afield_abi::elf;
 use afield_abi::fuse::Attributes;
 use afield_fuzz::run;
 use afield_link::contents::{self, Contents, Told, hash};
@@ -395,41 +394,5 @@ fn options_of_homes() {
             assert!(limits.cpus != Some(0) && limits.guests != Some(0));
         }
         let _ = text.parse::<Fingerprint>();
-    });
-}
-
-/// Programs of home's user, and a vDSO that comes with a process.
-#[test]
-fn programs() {
-    const SECTION_BYTES: usize = 64;
-    let symbols = [0u64; 3].map(u64::to_le_bytes).concat();
-    let mut symbol = symbols.clone();
-    symbol[..8].copy_from_slice(&[1, 0, 0, 0, 0x12, 0, 1, 0]);
-    let names = b"\0function\0";
-    let section = |kind: u32, offset: usize, bytes: usize, link: u32| {
-        let mut section = vec![0; SECTION_BYTES];
-        section[4..8].copy_from_slice(&kind.to_le_bytes());
-        section[24..32].copy_from_slice(&(offset as u64).to_le_bytes());
-        section[32..40].copy_from_slice(&(bytes as u64).to_le_bytes());
-        section[40..44].copy_from_slice(&link.to_le_bytes());
-        section
-    };
-    let at = elf::Header::BYTES;
-    let mut file = b"\x7fELF\x02\x01\x01".to_vec();
-    file.resize(at, 0);
-    // The sections follow the header, and their contents follow them.
-    file[40..48].copy_from_slice(&(at as u64).to_le_bytes());
-    file[54..56].copy_from_slice(&(size_of::<elf::Segment>() as u16).to_le_bytes());
-    file[58..60].copy_from_slice(&(SECTION_BYTES as u16).to_le_bytes());
-    file[60..62].copy_from_slice(&2u16.to_le_bytes());
-    let contents = at + 2 * SECTION_BYTES;
-    file.extend(section(11, contents, 2 * symbol.len(), 1));
-    file.extend(section(3, contents + 2 * symbol.len(), names.len(), 0));
-    file.extend([&symbols[..], &symbol, names].concat());
-    let functions: Vec<_> = elf::functions(&file).unwrap().collect();
-    assert_eq!(functions, [("function", 0)]);
-    run(&[file], |_, bytes| {
-        let _ = elf::segments(bytes).map(Iterator::count);
-        let _ = elf::functions(bytes).map(Iterator::count);
     });
 }

@@ -8,7 +8,8 @@
 //! A signal handler or a system call may return into the middle of the source's vDSO. So its code is always
 //! copied, and its data pages become zeros, which make the code fall back to the system call.
 
-use afield_abi::elf;
+use object::read::elf::{FileHeader, Sym};
+use object::{LittleEndian, elf};
 
 use crate::arch::{self, Call, TRAMPOLINE_BYTES, VDSO_CALLS};
 use crate::error::{Error, Refusal, Step};
@@ -19,15 +20,32 @@ use crate::sys::memory::{self, Span};
 
 const STEP: &str = "connecting the vDSO";
 
+/// Limits the work that a peer's damaged vDSO can cause. Real ones have a few dozen symbols.
+const SYMBOLS_MAX: usize = 1024;
+
+/// Names and offsets of the functions that a vDSO exports.
+fn functions(vdso: &[u8]) -> Option<impl Iterator<Item = (&str, u64)>> {
+    let header = elf::FileHeader64::<LittleEndian>::parse(vdso).ok()?;
+    let endian = header.endian().ok()?;
+    let sections = header.sections(endian, vdso).ok()?;
+    let table = sections.symbols(endian, vdso, elf::SHT_DYNSYM).ok()?;
+    let symbols = table.symbols().iter().take(SYMBOLS_MAX);
+    Some(symbols.filter_map(move |symbol| {
+        let name = str::from_utf8(table.symbol_name(endian, symbol).ok()?).ok()?;
+        let is_function = symbol.st_type() == elf::STT_FUNC && !symbol.is_undefined(endian);
+        is_function.then_some((name, symbol.st_value(endian)))
+    }))
+}
+
 /// The offset of a function in a vDSO.
 fn function(vdso: &[u8], name: &str) -> Option<u64> {
-    let found = elf::functions(vdso)?.find(|(other, _)| other.trim_start_matches("__vdso_") == name);
+    let found = functions(vdso)?.find(|(other, _)| other.trim_start_matches("__vdso_") == name);
     found.map(|(_, offset)| offset)
 }
 
 /// Makes the functions of `vdso` jump to their trampolines in the page below it.
 fn redirect(vdso: &mut [u8]) -> Option<()> {
-    elf::functions(vdso)?.next()?;
+    functions(vdso)?.next()?;
     for (index, (name, _)) in VDSO_CALLS.iter().enumerate() {
         let Some(offset) = function(vdso, name) else {
             continue;

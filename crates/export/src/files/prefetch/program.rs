@@ -7,11 +7,12 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use afield_abi::elf;
 use afield_link::contents::PIECE_BYTES;
+use object::read::elf::{Dyn, FileHeader, ProgramHeader};
+use object::{LittleEndian, ReadCache, ReadRef, elf};
 
 use super::DEPTH_MAX;
 use super::traces::{Ask, What};
@@ -30,9 +31,6 @@ const DIRECTORIES: [&[u8]; 4] = [b"/lib", b"/usr/lib", b"/lib64", b"/usr/lib64"]
 
 /// Libraries of one program.
 const LIBRARIES_MAX: usize = 64;
-
-/// Longest name or list of directories.
-const TEXT_BYTES_MAX: usize = 4096;
 
 /// Most bytes of a dynamic section, of 16 for an entry.
 const DYNAMIC_BYTES_MAX: u64 = 64 << 10;
@@ -215,48 +213,52 @@ fn needs(path: &[u8]) -> Option<Needs> {
         .then_some(())?;
     let file = open().ok()?;
     file.metadata().is_ok_and(is_file).then_some(())?;
-    // What is read is kept, so nothing has a length that no program has.
-    let part = |offset: u64, length: usize| {
-        let mut bytes = vec![0; length];
-        file.read_exact_at(&mut bytes, offset).ok().map(|()| bytes)
-    };
-    let header = elf::Header::read(&part(0, elf::Header::BYTES)?)?;
-    let segments = part(header.segments, header.segments_bytes()?)?;
-    let segments = elf::records::<elf::Segment>(&segments);
-    let text_at = |offset: u64| {
-        let mut bytes = vec![0; TEXT_BYTES_MAX];
-        let length = file.read_at(&mut bytes, offset).ok()?;
-        bytes.truncate(bytes[..length].iter().position(|byte| *byte == 0)?);
-        Some(bytes)
-    };
-    let mut needs = Needs::default();
-    let segment = |kind| segments.clone().find(|segment| segment.kind == kind);
-    if let Some(interpreter) = segment(elf::INTERPRETER) {
-        needs.interpreter = Some(text_at(interpreter.offset)?).filter(|text| text.starts_with(b"/"));
+    let data = &ReadCache::new(file);
+    let header = elf::FileHeader64::<LittleEndian>::parse(data).ok()?;
+    let endian = header.endian().ok()?;
+    // Tables are read into memory, so their sizes must be bounded. `PN_XNUM` announces a 32-bit count.
+    if header.e_phnum(endian) == elf::PN_XNUM {
+        return None;
     }
-    let tags = match segment(elf::DYNAMIC) {
-        Some(segment) if segment.file_bytes <= DYNAMIC_BYTES_MAX => {
-            part(segment.offset, segment.file_bytes as usize)?
+    let segments = header.program_headers(endian, data).ok()?;
+    let of_type = |kind| {
+        segments
+            .iter()
+            .filter(move |segment| segment.p_type(endian) == kind)
+    };
+    let end = data.len().ok()?;
+    let text_at = |offset: u64| Some(data.read_bytes_at_until(offset..end, 0).ok()?.to_vec());
+    let mut needs = Needs::default();
+    if let Some(interpreter) = of_type(elf::PT_INTERP).next() {
+        needs.interpreter =
+            Some(text_at(interpreter.p_offset(endian))?).filter(|text| text.starts_with(b"/"));
+    }
+    let tags = match of_type(elf::PT_DYNAMIC).next() {
+        Some(segment) if segment.p_filesz(endian) <= DYNAMIC_BYTES_MAX => {
+            segment.dynamic(endian, data).ok()??
         }
-        _ => Vec::new(),
+        _ => &[],
     };
     let values = |kind| {
-        let tags = elf::records::<elf::Tag>(&tags).filter(move |tag| tag.kind == kind);
-        tags.map(|tag| tag.value)
+        let tags = tags.iter().filter(move |tag| tag.d_tag(endian) == kind);
+        tags.map(move |tag| tag.d_val(endian))
     };
-    // The table of texts is where it is loaded to.
-    let table = values(elf::TEXTS).next().and_then(|address| {
-        let mut loads = segments.clone().filter(|segment| segment.kind == elf::LOADED);
-        loads.find_map(|segment| {
-            let within = address.checked_sub(segment.address)?;
-            (within < segment.file_bytes).then(|| segment.offset.checked_add(within))?
+    // `DT_STRTAB` holds a virtual address, not a file offset.
+    let table = values(elf::DT_STRTAB).next().and_then(|address| {
+        of_type(elf::PT_LOAD).find_map(|segment| {
+            let within = address.checked_sub(segment.p_vaddr(endian))?;
+            let (offset, size) = segment.file_range(endian);
+            offset.checked_add(within).filter(|_| within < size)
         })
     });
     let Some(table) = table else { return Some(needs) };
     let text = |value: u64| text_at(table.checked_add(value)?);
-    needs.libraries = values(elf::NEEDED).filter_map(text).take(LIBRARIES_MAX).collect();
-    let lists = values(elf::DIRECTORIES)
-        .chain(values(elf::OLD_DIRECTORIES))
+    needs.libraries = values(elf::DT_NEEDED)
+        .filter_map(text)
+        .take(LIBRARIES_MAX)
+        .collect();
+    let lists = values(elf::DT_RUNPATH)
+        .chain(values(elf::DT_RPATH))
         .filter_map(text);
     let at = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
     needs.directories = lists
@@ -364,13 +366,13 @@ mod tests {
 
         const BYTES: u64 = 1 << 42;
         let mut program = std::fs::read("/bin/sh").unwrap();
-        let at = elf::segments(&program)
-            .unwrap()
-            .position(|segment| segment.kind == elf::DYNAMIC);
-        let at = at.expect("a dynamic program") * size_of::<elf::Segment>();
-        let at = elf::Header::read(&program).unwrap().segments as usize
-            + at
-            + std::mem::offset_of!(elf::Segment, file_bytes);
+        let header = elf::FileHeader64::<LittleEndian>::parse(&program[..]).unwrap();
+        let segments = header.program_headers(LittleEndian, &program[..]).unwrap();
+        let dynamic = segments
+            .iter()
+            .find(|segment| segment.p_type(LittleEndian) == elf::PT_DYNAMIC)
+            .expect("a dynamic program");
+        let at = (&raw const dynamic.p_filesz).addr() - program.as_ptr().addr();
         assert!(
             !needs(program_of(&path, &program, 0))
                 .unwrap()

@@ -6,6 +6,8 @@ use std::io::{self, Read, Write};
 use afield_link::secure::Fingerprint;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use object::read::elf::{FileHeader, ProgramHeader};
+use object::{LittleEndian, elf};
 use ring::digest::{Context, SHA256};
 
 use super::SCRIPT;
@@ -77,21 +79,11 @@ impl Program {
 /// # References
 /// elf(5)
 fn has_interpreter(head: &[u8]) -> bool {
-    const PT_INTERP: u32 = 3;
-    let number = |at: usize, size: usize| -> Option<u64> {
-        let bytes = head.get(at..at.checked_add(size)?)?;
-        Some(
-            bytes
-                .iter()
-                .rev()
-                .fold(0, |number, byte| number << 8 | u64::from(*byte)),
-        )
-    };
-    let (Some(table), Some(size), Some(count)) = (number(32, 8), number(54, 2), number(56, 2)) else {
-        return false;
-    };
-    let kind = |index: u64| number(table.saturating_add(index * size) as usize, 4);
-    (0..count).any(|index| kind(index) == Some(u64::from(PT_INTERP)))
+    elf::FileHeader64::<LittleEndian>::parse(head)
+        .and_then(|header| header.program_headers(LittleEndian, head))
+        .unwrap_or_default()
+        .iter()
+        .any(|segment| segment.p_type(LittleEndian) == elf::PT_INTERP)
 }
 
 #[cfg(test)]
