@@ -147,6 +147,41 @@ fn data_loader() {
     python("data_loader", LOADER, "", &[]);
 }
 
+/// tqdm creates a semaphore. A limit that changes all the time invalidates every pre-copy, so the move has to start over.
+const PROGRESS_BAR: &str = r"
+import resource, time, tqdm
+for count in tqdm.tqdm(rounds(), file=open(os.devnull, 'w')):
+    if sys.argv[1:]: resource.setrlimit(resource.RLIMIT_CPU, (10 ** 6 + count, resource.RLIM_INFINITY))
+    with tqdm.tqdm.get_lock(): time.sleep(0.001)
+print(tqdm.tqdm.get_lock().mp_lock)";
+
+#[test]
+fn progress_bar() {
+    python("progress_bar", PROGRESS_BAR, "", &[TQDM]);
+}
+
+#[test]
+fn discarded_precopy() {
+    python("discarded_precopy", PROGRESS_BAR, "changing", &[TQDM]);
+}
+
+/// The descriptor of a locked file stays with the deputy, so on a node this maps a handle.
+const LOCKED_FILE: &str = r"
+import fcntl, mmap, tempfile, time
+file = tempfile.TemporaryFile(dir='.'); file.truncate(4096); fcntl.flock(file, fcntl.LOCK_EX)
+for count in rounds():
+    with mmap.mmap(file.fileno(), 0) as page:
+        time.sleep(0.01)
+        assert int.from_bytes(page[:8]) == count
+        page[:8] = (count + 1).to_bytes(8)
+        time.sleep(0.01)
+print(int.from_bytes(file.read(8)) - count)";
+
+#[test]
+fn mapped_handle() {
+    python("mapped_handle", LOCKED_FILE, "", &[]);
+}
+
 /// Small messages pass through the ranks' shared segments, and large ones by `process_vm_readv`.
 const RANKS: &str = r#"
 #include <mpi.h>
