@@ -102,7 +102,11 @@ impl Door {
         Ok(Some(match handler {
             Handler::Class | Handler::Homecoming => return Ok(None),
 
-            Handler::Affinity => self.set_affinity(tid, arguments)?,
+            Handler::Scheduling => match arguments[0] as u32 {
+                thread @ 1.. if self.doors.mount.guests.find_inner(thread).is_none() => return Ok(None),
+                _ if number == nr::SCHED_SETAFFINITY => self.set_affinity(tid, arguments)?,
+                _ => EXECUTE,
+            },
             Handler::Capabilities => {
                 self.note_ownership(call);
                 if arguments[1] != 0 {

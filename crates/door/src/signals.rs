@@ -87,7 +87,16 @@ impl Door {
     /// `kill` and `sigqueue`.
     pub(super) fn signal(&mut self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
         threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
-        if self.signals_guest(call.notification, &call.arguments) {
+        // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
+        let follows_hangup = call.arguments[0] as u32 != call.pid
+            && self
+                .doors
+                .mount
+                .guests
+                .lock()
+                .process_mut(call.pid)
+                .is_some_and(|process| std::mem::take(&mut process.closed_terminal));
+        if !follows_hangup && self.signals_guest(call.notification, &call.arguments) {
             return Ok(Some(Verdict::Later));
         }
         match threads::after_killing(self, call.number, &call.arguments) {

@@ -57,6 +57,8 @@ pub struct Process {
     pub of_children: OfChildren,
     /// It may want to hear when its parent ends (`PR_SET_PDEATHSIG`); home knows.
     pub death_signal: bool,
+    /// Whether the process has closed a terminal since it last signalled another process.
+    pub closed_terminal: bool,
     /// It runs on another node: what closes here is not the deputy's to close.
     pub has_left: bool,
     /// The thread of its parent that has made it, if that is another one than the first.
@@ -370,6 +372,7 @@ impl Register {
                 duplicates: Duplicates::default(),
                 of_children: OfChildren::default(),
                 death_signal: false,
+                closed_terminal: false,
                 has_left: false,
                 other_maker: None,
                 takes_copy: false,

@@ -57,6 +57,7 @@ cases! {
     senders_afield: Case::home_bash("$BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $AF $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     queues: Case::program("queues");
     capacities: Case::home("true | $AF $BIN/capacities 3> file").with_program("capacities");
+    other_processes: Case::home("$AF $BIN/other_processes $$; chrt -p $$ | grep -o SCHED.*").with_program("other_processes");
     signals: Case::program("signals");
     signals_static: Case::static_program("signals");
     stops: Case::program("stops");

@@ -8,8 +8,8 @@ pub enum Handler {
     /// Home makes the call possible: the process goes there.
     Homecoming,
 
-    /// `sched_setaffinity`.
-    Affinity,
+    /// The `sched_*` calls that name a thread, which may be a guest's or one at home.
+    Scheduling,
     /// `capget`, `capset`.
     Capabilities,
     /// `seccomp`.

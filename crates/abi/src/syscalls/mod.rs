@@ -468,7 +468,12 @@ pub fn named(name: &str) -> Option<&'static Row> {
 
 /// Whether a process that makes this call is better at home, where it is made. Of the others that are not possible afield programs know that kernels may lack them.
 pub fn is_for_home(number: u32) -> bool {
-    row(number).is_some_and(|row| matches!(row.handler, Handler::Homecoming | Handler::Trace))
+    row(number).is_some_and(|row| {
+        matches!(
+            row.handler,
+            Handler::Homecoming | Handler::Scheduling | Handler::Trace
+        )
+    })
 }
 
 /// The class of a call with these arguments.

@@ -1,16 +1,37 @@
 //! Clocks, timers and scheduling. Monotonic clocks of a world are aligned with home's.
 
-use super::Class::{Event, Never, Node};
+use super::Arg::{In, InOut, Out, Value};
+use super::Class::{Event, Home, Never, Node};
 use super::Door::Notify;
+use super::Len::{Argument, Fixed};
 use super::Restart::NoHandler;
-use super::Test::Any;
-use super::{Handler, Row, call, nr, rule};
+use super::Test::{Any, Equal};
+use super::{Handler, Len, Row, Rule, call, nr, rule};
 
 /// Why arming a timer is an event.
 const TIMERS: &str = "the node's; noted, since its signal may have to interrupt a call at home";
 
 /// `SCHED_FIFO` and `SCHED_RR`, also with `SCHED_RESET_ON_FORK`.
 const REAL_TIME: &[u32] = &[1, 2, 0x4000_0001, 0x4000_0002];
+
+const OWN_THREAD: Rule = rule(0, Equal(0), Node, "pid is 0");
+
+/// The length of a CPU mask or `sched_attr`, given in bytes by argument `index`.
+const fn sized_by(index: u8) -> Len {
+    Argument {
+        index,
+        unit: 1,
+        max: 4096,
+    }
+}
+
+/// A scheduling call whose first argument names a thread.
+const fn scheduling(number: u32) -> Row {
+    call(number, Home)
+        .handler(Handler::Scheduling)
+        .rules(&[OWN_THREAD])
+        .note("for a guest: on the node, within the CPUs that it lends")
+}
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::TIME, Node),
@@ -38,26 +59,28 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::TIMER_GETOVERRUN, Node),
     call(nr::TIMER_DELETE, Node),
     call(nr::SCHED_YIELD, Node),
-    call(nr::SCHED_SETPARAM, Node).note("the node's CPUs"),
-    call(nr::SCHED_GETPARAM, Node).note("the node's CPUs"),
-    call(nr::SCHED_SETSCHEDULER, Node)
-        .handler(Handler::Homecoming)
-        .rules(&[rule(
-            1,
-            Any(REAL_TIME),
-            Never(libc::EPERM),
-            "policy is SCHED_FIFO or SCHED_RR",
-        )])
-        .note("the node's CPUs"),
-    call(nr::SCHED_GETSCHEDULER, Node).note("the node's CPUs"),
+    scheduling(nr::SCHED_SETPARAM).shaped([Value, In(Fixed(4))]),
+    scheduling(nr::SCHED_GETPARAM).shaped([Value, Out(Fixed(4))]),
+    scheduling(nr::SCHED_SETSCHEDULER)
+        .rules(&[
+            rule(
+                1,
+                Any(REAL_TIME),
+                Never(libc::EPERM),
+                "policy is SCHED_FIFO or SCHED_RR",
+            ),
+            OWN_THREAD,
+        ])
+        .shaped([Value, Value, In(Fixed(4))]),
+    scheduling(nr::SCHED_GETSCHEDULER).shaped([Value]),
     call(nr::SCHED_GET_PRIORITY_MAX, Node),
     call(nr::SCHED_GET_PRIORITY_MIN, Node),
-    call(nr::SCHED_RR_GET_INTERVAL, Node).note("the node's CPUs"),
-    call(nr::SCHED_SETAFFINITY, Event(Notify))
-        .handler(Handler::Affinity)
-        .note("the node's CPUs, as far as it lends them"),
-    call(nr::SCHED_GETAFFINITY, Node).note("the node's CPUs"),
-    call(nr::SCHED_SETATTR, Node).note("the node's CPUs"),
-    call(nr::SCHED_GETATTR, Node).note("the node's CPUs"),
+    scheduling(nr::SCHED_RR_GET_INTERVAL).shaped([Value, Out(Fixed(16))]),
+    scheduling(nr::SCHED_SETAFFINITY)
+        .rules(&[])
+        .shaped([Value, Value, In(sized_by(1))]),
+    scheduling(nr::SCHED_GETAFFINITY).shaped([Value, Value, InOut(sized_by(1))]),
+    scheduling(nr::SCHED_SETATTR).shaped([Value, In(Fixed(56)), Value]),
+    scheduling(nr::SCHED_GETATTR).shaped([Value, InOut(sized_by(2)), Value, Value]),
     call(nr::GETCPU, Node).note("the node's CPUs"),
 ];

@@ -81,8 +81,14 @@ pub(super) fn flush(
 }
 
 fn close(shared: &Shared, handle: u64, (pid, tid): (u32, i32)) -> Result<(), i32> {
+    let is_terminal = shared
+        .files
+        .handles
+        .get(handle)
+        .is_some_and(|known| known.terminal);
     if let Some(process) = shared.guests.lock().process_mut(pid) {
         process.duplicates.remove(handle);
+        process.closed_terminal |= is_terminal;
     }
     let handles = &shared.files.handles;
     if !handles.is_seekable(handle) || !handles.mapped.keeps(handle, (pid, tid)) {

@@ -273,10 +273,7 @@ impl Proc {
         let reading = Reading {
             file,
             half,
-            own: shared
-                .guests
-                .find_inner(reader)
-                .is_some_and(|(_, own)| own == pid),
+            own: reader == pid,
             offset: read.offset,
             size: read.size,
             handle: read.handle,
