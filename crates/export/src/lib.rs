@@ -11,3 +11,5 @@ mod beside;
 pub mod coherence;
 pub mod files;
 pub mod mounts;
+#[cfg(test)]
+mod skip;

@@ -51,7 +51,7 @@ pub use process::{Pace, Process, Watch};
 pub use random::Random;
 pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};
-pub use tools::{need, skip};
+pub use tools::{need, report_skip, skip};
 
 /// How often a test repeats something: `short` times, or `long` times in the long run (`--include-ignored`).
 pub fn rounds<T>(short: T, long: T) -> T {

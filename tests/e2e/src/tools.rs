@@ -35,13 +35,22 @@ fn list_missing() {
     }
 }
 
-/// Says that a test does not run here (shown with `--nocapture`). Fails it under `CI=true`.
+/// Reports on standard error that a test cannot run on this machine. Fails it under `CI=true`.
 pub fn skip(test: &str, reason: &str) {
     assert!(
         std::env::var_os("CI").is_none_or(|ci| ci != "true"),
         "{test} cannot run: {reason}"
     );
-    println!("SKIP {test}: {reason}");
+    report_skip(test, reason);
+}
+
+/// Like [`skip`], but never fails: for prerequisites that `tests/install` cannot provide.
+pub fn report_skip(test: &str, reason: &str) {
+    // libtest names the thread after the test, including its module and mode.
+    let thread = std::thread::current();
+    let test = thread.name().filter(|&name| name != "main").unwrap_or(test);
+    // libtest would capture `eprintln`. A single write keeps the lines of parallel tests apart.
+    let _ = std::io::stderr().write_all(format!("SKIP {test}: {reason}\n").as_bytes());
 }
 
 /// The path of a program, or of a file when its name holds a slash.

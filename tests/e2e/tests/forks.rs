@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Outcome, Place, modes, need};
+use afield_e2e::{Arena, Job, Mode, Outcome, far_modes, need};
 use serde_json::Value;
 
-modes! {
+far_modes! {
     shells in shells_far_away;
     inheritance in what_children_inherit;
     waits in who_waits_for_children;
@@ -18,7 +18,7 @@ const BOUND: Duration = Duration::from_secs(120);
 
 /// An arena with a node that is 10 ms away.
 fn far(mode: Mode) -> Option<Arena> {
-    if mode.place != Place::Tcp || !need("forks", "python3") {
+    if !need("forks", "python3") {
         return None;
     }
     let mut arena = Arena::new(mode);

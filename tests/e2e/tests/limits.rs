@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need};
+use afield_e2e::{Arena, Job, Mode, Place, need, report_skip};
 
 fn arena(user: bool) -> Option<Arena> {
     let mode = Mode {
@@ -176,7 +176,7 @@ impl Drop for Limit {
 fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     const MEMORY: u64 = 900 << 20;
     let (Some(cpu), Some(memory)) = (Limit::cpu("small", 100), Limit::memory("small", MEMORY)) else {
-        return println!("SKIP limits: control groups cannot be created");
+        return report_skip("limits", "control groups cannot be created");
     };
     let Some(mut arena) = arena(false).filter(|_| need("limits", "java")) else {
         return;

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Job, Mode, Pace, Place, Stdin, modes, need};
+use afield_e2e::{Arena, Job, Mode, Pace, Stdin, far_modes, need};
 use serde_json::Value;
 
-modes! {
+far_modes! {
     configure in a_script_that_configures;
     traced_by_ancestors in where_only_ancestors_may_trace;
     signals in whose_parent_gets_signals;
@@ -42,7 +42,7 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
 
 /// An arena with a node that is far away, however busy the machine is.
 fn far(mode: Mode) -> Option<Arena> {
-    if mode.place != Place::Tcp || !need("configure", "cc") {
+    if !need("configure", "cc") {
         return None;
     }
     let mut arena = Arena::new(mode);

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, modes, need, user_cases};
+use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, far_modes, need, report_skip, user_cases};
 
 use crate::limits::Limit;
 
@@ -32,7 +32,7 @@ cases! {
     input: spread("$S sh -c './burn 1; read a; echo $a; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\"; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\" f'").stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
 }
 
-modes! {
+far_modes! {
     over_three_nodes in compilers_on_three_nodes;
     build_tool_on_a_node in a_build_tool_is_recognized_on_a_node;
     node_killed in a_killed_node_is_named;
@@ -52,7 +52,7 @@ fn spread_script(arena: &Arena, go: &str, script: &str) -> Job {
 
 /// Compilers on three nodes, fed by make's job server: the same files as natively.
 fn over_three_nodes(mode: Mode) {
-    if mode.place != Place::Tcp || !need("over_three_nodes", "make") {
+    if !need("over_three_nodes", "make") {
         return;
     }
     let mut arena = Arena::new(mode);
@@ -88,7 +88,7 @@ on_node() {
   echo > gate; wait $p
 }
 mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
-    if mode.place != Place::Tcp || !need("build_tool_on_a_node", "awk") {
+    if !need("build_tool_on_a_node", "awk") {
         return;
     }
     let mut arena = Arena::new(mode);
@@ -123,9 +123,6 @@ const SUMS: &str = "(cd out && find . -type f ! -name '.*' ! -name '*.log' ! -na
 const BUILD_BOUND: Duration = Duration::from_secs(400);
 
 fn compare(mode: Mode, build: &Build) {
-    if mode.place != Place::Tcp {
-        return;
-    }
     let mut arena = Arena::new(mode);
     let Build {
         go,
@@ -217,8 +214,7 @@ cd .."#,
 #[ignore = "long run"]
 fn a_project_in_rust() {
     let Some(home) = std::env::home_dir().filter(|home| home.join(".cargo/bin/cargo").exists()) else {
-        println!("SKIP a_project_in_rust: cargo is not in ~/.cargo");
-        return;
+        return report_skip("a_project_in_rust", "cargo is not in ~/.cargo");
     };
     let setup = r#"
 mkdir -p r/src; cd r
@@ -270,9 +266,6 @@ fn kill_node(arena: &Arena, number: usize) {
 
 /// A node dies with what runs there: the build tool sees a failed program, and the user reads which node it was.
 fn node_killed(mode: Mode) {
-    if mode.place != Place::Tcp {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(2);
@@ -399,8 +392,10 @@ fn long_programs_move_to_a_free_node() {
 #[ignore = "long run"]
 fn a_long_program_comes_home_from_a_slow_node() {
     let (Some(home), Some(node)) = (Limit::cpu("home", 90), Limit::cpu("node", 25)) else {
-        println!("no control groups here");
-        return;
+        return report_skip(
+            "a_long_program_comes_home_from_a_slow_node",
+            "control groups cannot be created",
+        );
     };
     let mut arena = Arena::new(TCP);
     arena.start_node();
@@ -434,9 +429,6 @@ fn a_long_program_comes_home_from_a_slow_node() {
 
 /// The terminal's key ends a job everywhere.
 fn interrupted(mode: Mode) {
-    if mode.place != Place::Tcp {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(2);

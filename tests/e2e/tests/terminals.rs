@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use afield_e2e::{
-    Arena, Case, Ended, Job, Mode, Pair, Place, Process, Session, Terminal, modes, need, sessions, user_cases,
+    Arena, Case, Ended, Job, Mode, Pair, Process, Session, Terminal, far_modes, modes, need, sessions,
+    user_cases,
 };
 
 user_cases! {
@@ -34,6 +35,9 @@ sessions! {
 
 modes! {
     node_killed in node_killed;
+}
+
+far_modes! {
     moved_before in node_killed_after_a_move;
 }
 
@@ -649,7 +653,7 @@ fn node_killed(mode: Mode) {
 
 /// The same for a program that has begun at home, and was moved when it had changed the modes.
 fn moved_before(mode: Mode) {
-    if mode.place != Place::Tcp || !need("moved_before", "vim") {
+    if !need("moved_before", "vim") {
         return;
     }
     let mut arena = Arena::new(mode);

@@ -13,6 +13,7 @@ use afield_link::piggyback::{News, Piggyback};
 
 use super::*;
 use crate::beside;
+use crate::skip::skip;
 
 /// What a test's node knows: ways to its nodes.
 #[derive(Default)]
@@ -485,8 +486,7 @@ fn an_overflow_is_everything() {
         .parse()
         .unwrap();
     if max > 100_000 {
-        eprintln!("not tested: this system queues {max} events");
-        return;
+        return skip("the fanotify queue is too long to overflow");
     }
     let script = format!("import os\nfor n in range({}): os.mkfifo(str(n))", max + 10);
     let status = beside::run(
@@ -546,8 +546,7 @@ fn another_mount_of_it_changes_the_same_file() {
             .stderr(Stdio::null()),
     );
     if !status.is_ok_and(|status| status.success()) {
-        eprintln!("not tested: no mounts in a user namespace");
-        return;
+        return skip("cannot mount in a user namespace");
     }
     let told = home.told();
     assert!(told.contains(&Told::Contents(2)), "{told:?}");

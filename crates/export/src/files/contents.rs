@@ -373,6 +373,7 @@ fn said(stamp: &Stamp, file: BorrowedFd<'_>, told: &AtomicU64) -> Said {
 mod tests {
     use super::*;
 
+    use crate::skip::skip;
     use std::fs::File;
     use std::path::PathBuf;
     use std::time::Instant;
@@ -416,7 +417,7 @@ mod tests {
         let stamp = Stamp::of(&stat_descriptor(&file).unwrap());
         assert!(matches!(say(&stamp, &file, &told), Said::Whole(data) if data == b"contents"));
         let Some((stamp, file)) = place.settled() else {
-            return;
+            return skip("contents on this file system are not cached by hash");
         };
         // Just written, it could have been written once more at the same time: its hash was not remembered then.
         let said = say(&stamp, &file, &told);
@@ -433,7 +434,7 @@ mod tests {
     fn a_file_that_looks_the_same_but_was_changed_is_another() {
         let place = Temporary::new("same", &[1; 100_000]);
         let Some((stamp, file)) = place.settled() else {
-            return;
+            return skip("contents on this file system are not cached by hash");
         };
         let told = AtomicU64::new(0);
         assert!(matches!(say(&stamp, &file, &told), Said::Hashes(hashes) if hashes.len() == 2));
@@ -446,7 +447,7 @@ mod tests {
             .set_modified(times)
             .unwrap();
         let Some((changed, file)) = place.settled() else {
-            return;
+            return skip("contents on this file system are not cached by hash");
         };
         assert_ne!(changed, stamp);
         assert_ne!(changed.number(), stamp.number());
@@ -461,7 +462,7 @@ mod tests {
         let size = AT_ONCE_BYTES_MAX as usize + 100;
         let place = Temporary::new("large", &vec![3; size]);
         let Some((stamp, file)) = place.settled() else {
-            return;
+            return skip("contents on this file system are not cached by hash");
         };
         let told = AtomicU64::new(0);
         assert!(matches!(say(&stamp, &file, &told), Said::Nothing));

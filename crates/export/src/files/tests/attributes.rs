@@ -10,6 +10,7 @@ use afield_abi::fuse::{
 use afield_plain::Plain;
 
 use super::{Client, record, z};
+use crate::skip::skip;
 
 fn set(client: &Client, node: u64, request: SetAttributesRequest) -> Result<Attributes, i32> {
     let reply: AttributesReply = record(&client.with(Opcode::SetAttributes, node, &request)?);
@@ -196,7 +197,7 @@ fn extended_attributes() {
         client.call(Opcode::GetExtended, node, &[request.as_bytes(), &z(name)])
     };
     if set("user.one", b"value", 0) == Err(libc::EOPNOTSUPP) {
-        return;
+        return skip("the file system has no user extended attributes");
     }
     assert_eq!(set("user.one", b"v", libc::XATTR_CREATE), Err(libc::EEXIST));
     assert_eq!(set("user.two", b"v", libc::XATTR_REPLACE), Err(libc::ENODATA));

@@ -18,6 +18,7 @@ use super::super::prefetch::Generosity;
 use super::{Client, encode, record, z};
 use crate::beside;
 use crate::coherence::Coherence;
+use crate::skip::skip;
 
 const KEEP: u32 = open_reply_flag::KEEP_CACHE;
 
@@ -177,7 +178,7 @@ fn what_rests_is_closed_and_can_be_used() {
     });
     if !may_rest {
         assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
-        return;
+        return skip("the temporary directory is not on the mount of /, /tmp or /var");
     }
     assert_eq!(rest(&client, node, open.handle), Ok(()));
     assert!(!is_open(&client.path("file")));
@@ -434,7 +435,7 @@ fn names_in_a_directory_that_not_all_may_search_are_the_callers_own() {
     // As long as all guests are the service's own user.
     assert_eq!(client.lookup(d, "file").unwrap().entry_valid, FOREVER_SECONDS);
     if !rustix::process::geteuid().is_root() {
-        return;
+        return skip("needs root");
     }
     client.service.coherence().unwrap().mix();
     assert_eq!(told(&client), ["everything"]);

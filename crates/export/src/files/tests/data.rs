@@ -11,6 +11,7 @@ use afield_plain::Plain;
 
 use super::super::Outcome;
 use super::{Client, encode, record, z};
+use crate::skip::skip;
 
 #[test]
 fn data_goes_in_and_comes_out() {
@@ -179,7 +180,7 @@ fn a_temporary_file_gets_a_name() {
     };
     let parts: [&[u8]; 2] = [create.as_bytes(), &z("#0")];
     let body = match client.call(Opcode::TemporaryFile, ROOT_NODE, &parts) {
-        Err(libc::EOPNOTSUPP) => return,
+        Err(libc::EOPNOTSUPP) => return skip("the file system does not support O_TMPFILE"),
         body => body.unwrap(),
     };
     let entry: EntryReply = record(&body);
@@ -209,7 +210,7 @@ fn holes_are_made_and_found() {
         padding: 0,
     };
     if client.with(Opcode::Allocate, node, &allocate) == Err(libc::EOPNOTSUPP) {
-        return;
+        return skip("the file system does not support this fallocate mode");
     }
     let seek = |offset, whence: i32| -> Result<u64, i32> {
         let record = SeekRequest {

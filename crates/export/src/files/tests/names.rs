@@ -9,6 +9,7 @@ use afield_abi::fuse::{
 use afield_plain::Plain;
 
 use super::{Client, z};
+use crate::skip::skip;
 
 fn make_directory(client: &Client, parent: u64, name: &str) -> Result<EntryReply, i32> {
     let record = MakeDirectoryRequest {
@@ -248,7 +249,7 @@ fn creating_over_what_is_there_opens_it() {
 fn root_serves_others_with_their_own_rights() {
     let mut client = Client::new();
     if client.uid != 0 {
-        return;
+        return skip("needs root");
     }
     std::fs::write(client.path("secret"), "x").unwrap();
     let open_to_all = std::fs::Permissions::from_mode(0o755);

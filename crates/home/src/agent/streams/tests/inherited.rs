@@ -159,7 +159,9 @@ fn a_file_is_written_where_all_who_have_it_are() {
     begin(&streams, file.try_clone().unwrap().into());
     let payload = told(&streams);
     if payload.is_empty() {
-        // There is not much room on this disk.
+        // libtest would capture `eprintln`.
+        let line = b"SKIP a_file_is_written_where_all_who_have_it_are: the disk is nearly full\n";
+        let _ = std::io::stderr().write_all(line);
         return;
     }
     (&file).write_all(b"before ").unwrap();
