@@ -96,9 +96,9 @@ struct Ended {
     ended_ms: u64,
 }
 
-/// The jobs of a session that have ended last, oldest first.
+/// A session's most recently ended jobs, oldest first.
 #[derive(Debug, Default)]
-pub struct EndedJobs(VecDeque<Ended>);
+pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 /// Why a process and its job wait for home, as `afield explain` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,8 +129,9 @@ pub struct Explained {
     pub all: Vec<Line>,
 }
 
-impl Session {
-    /// A deputy has been taken out of the table, whose lock is held: its job keeps what it had counted.
+impl EndedJobs {
+    /// Adds a removed deputy's statistics to its job, and records the job as ended if it is not among `others`,
+    /// the jobs of the remaining deputies. The caller holds the deputy table's lock.
     pub(super) fn keep_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {
@@ -149,61 +150,68 @@ impl Session {
             }
         }
         if others.all(|other| other != job.pid) {
-            let mut ended = lock(&self.ended_jobs);
+            let mut ended = lock(&self.0);
             // One that tries again has the pid of its first try.
-            ended.0.retain(|other| other.job.pid != job.pid);
-            if ended.0.len() >= ENDED_JOBS_MAX {
-                ended.0.pop_front();
+            ended.retain(|other| other.job.pid != job.pid);
+            if ended.len() >= ENDED_JOBS_MAX {
+                ended.pop_front();
             }
-            ended.0.push_back(Ended {
+            ended.push_back(Ended {
                 job: Arc::clone(job),
                 ended_ms: now_ms(),
             });
         }
     }
 
+    /// The ended job whose first process was `pid`, and its end time.
+    fn find(&self, pid: u32) -> Option<(Arc<Job>, u64)> {
+        let jobs = lock(&self.0);
+        let ended = jobs.iter().find(|ended| ended.job.pid == pid)?;
+        Some((Arc::clone(&ended.job), ended.ended_ms))
+    }
+}
+
+impl Session {
     /// What a process and its job have waited for; `None` if it is not of this session.
     pub(super) fn explain(&self, pid: u32) -> Option<Explained> {
         let link = self.writer.status();
-        // Nobody ends meanwhile, so that everything is counted once.
-        self.with_deputies(|deputies| {
-            let entry = deputies.get(&pid);
-            let same_job = |job: u32| deputies.values().filter(move |other| other.job == job);
-            let member = entry.or_else(|| same_job(pid).next());
-            let (job, ended_ms) = match member {
-                Some(member) => (Arc::clone(&member.job_record), None),
-                None => {
-                    let ended = lock(&self.ended_jobs);
-                    let found = ended.0.iter().find(|ended| ended.job.pid == pid)?;
-                    (Arc::clone(&found.job), Some(found.ended_ms))
-                }
-            };
-            let left = lock(&job.left);
-            let mut all = left.tally.clone();
-            let mut processes = left.processes;
-            for other in same_job(job.pid) {
-                all.merge(&lock(&other.tally));
-                processes += u32::from(!lock(&other.status).hidden);
+        // No deputy is removed while the table is locked, so each is counted exactly once.
+        let deputies = self.deputies.lock();
+        let entry = deputies.get(pid);
+        let same_job = |job: u32| deputies.iter().filter(move |other| other.job == job);
+        let member = entry.or_else(|| same_job(pid).next());
+        let (job, ended_ms) = match member {
+            Some(member) => (Arc::clone(&member.job_record), None),
+            None => {
+                let (job, ended_ms) = self.ended_jobs.find(pid)?;
+                (job, Some(ended_ms))
             }
-            Some(Explained {
-                pid,
-                job: job.pid,
-                command: entry.map_or_else(
-                    || left.command.clone(),
-                    |entry| lock(&entry.status).command.clone(),
-                ),
-                node: self.name.clone(),
-                instead_of: None,
-                job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
-                ended: ended_ms.is_some(),
-                processes,
-                round_trip: link
-                    .and_then(|status| status.round_trip)
-                    .map(|(smoothed, _)| smoothed),
-                moves: entry.map_or_else(|| left.moves.clone(), |entry| entry.moves()),
-                own: entry.map(|entry| lock(&entry.tally).lines()),
-                all: all.lines(),
-            })
+        };
+        let left = lock(&job.left);
+        let mut all = left.tally.clone();
+        let mut processes = left.processes;
+        for other in same_job(job.pid) {
+            all.merge(&lock(&other.tally));
+            processes += u32::from(!lock(&other.status).hidden);
+        }
+        Some(Explained {
+            pid,
+            job: job.pid,
+            command: entry.map_or_else(
+                || left.command.clone(),
+                |entry| lock(&entry.status).command.clone(),
+            ),
+            node: self.name.clone(),
+            instead_of: None,
+            job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
+            ended: ended_ms.is_some(),
+            processes,
+            round_trip: link
+                .and_then(|status| status.round_trip)
+                .map(|(smoothed, _)| smoothed),
+            moves: entry.map_or_else(|| left.moves.clone(), |entry| entry.moves()),
+            own: entry.map(|entry| lock(&entry.tally).lines()),
+            all: all.lines(),
         })
     }
 }

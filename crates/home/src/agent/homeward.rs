@@ -134,13 +134,14 @@ impl Session {
             };
             return self.refuse(deputy.pid, id, (number, errno));
         };
-        self.expect(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        self.pending
+            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
         let (session, guest, other) = (Arc::clone(self), Arc::clone(deputy), Other::of(deputy, header));
         let work = move || session.bring(&agent, (&guest, other), id, (number, errno));
         let started = std::thread::Builder::new()
             .stack_size(listener::STACK_BYTES)
             .spawn(work);
-        if started.is_err() && self.answered(id).is_some() {
+        if started.is_err() && self.pending.remove(id).is_some() {
             return self.fail_call(id, errno);
         }
         Ok(())
@@ -201,7 +202,7 @@ impl Session {
         let Err(why) = brought else {
             return;
         };
-        if !self.has(guest) {
+        if !self.deputies.contains(guest) {
             // It has left with its group, and makes the call again.
             return;
         }
@@ -213,7 +214,7 @@ impl Session {
             "{name} is possible only at home, and it stays on {}: {why}",
             self.name
         );
-        if self.answered(id).is_some()
+        if self.pending.remove(id).is_some()
             && let Err(error) = self.refuse(guest.pid, id, (number, errno))
         {
             self.end(&error);

@@ -110,7 +110,7 @@ fn processes(slots: &Slots) -> HashMap<Shell, usize> {
             && let Some(session) = &*slot
             && !session.is_over()
         {
-            *counts.entry(shell.clone()).or_default() += session.deputy_count();
+            *counts.entry(shell.clone()).or_default() += session.deputies.count();
         }
     }
     counts

@@ -7,18 +7,15 @@ use std::time::{Duration, Instant};
 use afield_link::control::{GuestUse, Load};
 use serde::{Deserialize, Serialize};
 
+use super::Agent;
 use super::cpu::Platform;
 use super::listener::STACK_BYTES;
 use super::session::Session;
-use super::{Agent, lock};
 use crate::place::Place;
 use crate::run::without_numbers;
 
 /// Nodes that are asked at a time.
 const AT_A_TIME: usize = 64;
-
-/// What a node says is believed for so long.
-const BELIEVED: Duration = Duration::from_millis(500);
 
 /// A node, as `afield nodes` shows it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -108,26 +105,6 @@ impl Agent {
             }
         }
         state
-    }
-}
-
-impl Session {
-    /// How loaded the node is: what it has said lately, or says now.
-    pub(super) fn load(&self) -> Result<Load, String> {
-        // Held while it is asked: whoever else wants to know gets the same answer.
-        let mut latest = lock(&self.latest_load);
-        if let Some((load, at)) = *latest
-            && at.elapsed() < BELIEVED
-        {
-            return Ok(load);
-        }
-        let load = self.node.load().map_err(|error| error.to_string())?;
-        let numbers = [load.busy, load.used, load.speed, load.part];
-        if !numbers.iter().all(|number| number.is_finite() && *number >= 0.0) {
-            return Err("its report of its load is not valid".to_owned());
-        }
-        *latest = Some((load, Instant::now()));
-        Ok(load)
     }
 }
 

@@ -609,12 +609,16 @@ impl Agent {
             .iter()
             // One that is being made has nothing to show yet, and its end is `makings`'.
             .filter_map(|slot| slot.try_lock().ok()?.clone())
-            .filter(|session| !session.is_over() || session.deputy_count() > 0)
+            .filter(|session| !session.is_over() || session.deputies.count() > 0)
             .collect()
     }
 
     fn process_count(&self) -> u32 {
-        let count: usize = self.sessions().iter().map(|session| session.deputy_count()).sum();
+        let count: usize = self
+            .sessions()
+            .iter()
+            .map(|session| session.deputies.count())
+            .sum();
         count as u32
     }
 }

@@ -102,7 +102,7 @@ impl Session {
     ) -> Result<(), SessionError> {
         match outcome {
             Outcome::NoReply => {
-                self.answered(id);
+                self.pending.remove(id);
                 Ok(())
             }
             Outcome::Reply => self.reply_then(id, asker, reply, validity),
@@ -116,7 +116,7 @@ impl Session {
                 owner: _,
             } => {
                 let Some(deputy) = self.deputy(pid) else {
-                    self.answered(id);
+                    self.pending.remove(id);
                     return match kind {
                         LockKind::Unlock => Ok(()),
                         _ => self.answer_file(id, unique, libc::ENOLCK),
@@ -138,13 +138,13 @@ impl Session {
                 if !held {
                     return self.reply_then(id, asker, reply, validity);
                 }
-                self.answered(id);
+                self.pending.remove(id);
                 let waiting = Waiting::Flush {
                     deputy: Arc::clone(&deputy),
                     // What is left now may not be when the deputy has answered.
                     reply: without_aftermath(std::mem::take(reply)),
                 };
-                self.expect(id, Outstanding::File(waiting))?;
+                self.pending.insert(id, Outstanding::File(waiting))?;
                 self.tell(&deputy, id, &ToDeputy::Unlock { node }, None)
             }
             Outcome::Directory {
@@ -169,7 +169,7 @@ impl Session {
                 if let Some(deputy) = self.deputy(pid) {
                     lock(&deputy.status).directory = vec![occupied];
                 }
-                self.answered(id);
+                self.pending.remove(id);
                 Ok(())
             }
             Outcome::Wait(wait) => self.begin_wait(id, wait),
@@ -184,7 +184,7 @@ impl Session {
         reply: &[u8],
         validity: Option<Validity>,
     ) -> Result<(), SessionError> {
-        self.answered(id);
+        self.pending.remove(id);
         let answer = Answer {
             about: validity.and_then(|validity| validity.about()),
             trailer: &mut |payload: &mut Vec<u8>| self.files.trailer(validity, payload),
@@ -195,7 +195,7 @@ impl Session {
     }
 
     fn reply_file(&self, id: u64, reply: &[u8]) -> Result<(), SessionError> {
-        self.answered(id);
+        self.pending.remove(id);
         Ok(self.writer.write_frame(Kind::FileReply, id, &[reply])?)
     }
 
@@ -213,7 +213,7 @@ impl Session {
         let access = match rustix::fs::fcntl_getfl(&descriptor) {
             Ok(flags) => flags.bits() & libc::O_ACCMODE as u32,
             Err(errno) => {
-                self.answered(id);
+                self.pending.remove(id);
                 return self.answer_file(id, unique, errno.raw_os_error());
             }
         };
@@ -251,10 +251,10 @@ impl Session {
 
     /// Puts what a request waits for in the place of its beginning. True if it was cancelled: it is forgotten then.
     fn replace_beginning(&self, id: u64, waiting: Waiting) -> Result<bool, SessionError> {
-        if let Some(Outstanding::File(Waiting::Beginning(true))) = self.answered(id) {
+        if let Some(Outstanding::File(Waiting::Beginning(true))) = self.pending.remove(id) {
             return Ok(true);
         }
-        self.expect(id, Outstanding::File(waiting))?;
+        self.pending.insert(id, Outstanding::File(waiting))?;
         Ok(false)
     }
 
@@ -282,7 +282,7 @@ impl Session {
             .spawn(work)
             .is_err()
         {
-            self.answered(id);
+            self.pending.remove(id);
             return self.answer_file(id, unique, libc::ENOLCK);
         }
         Ok(())
@@ -290,7 +290,7 @@ impl Session {
 
     /// A deputy answered.
     pub(super) fn finish_lock(&self, id: u64, result: Result<LockRecord, i32>) -> Result<(), SessionError> {
-        let (unique, test) = match self.answered(id) {
+        let (unique, test) = match self.pending.remove(id) {
             Some(Outstanding::File(Waiting::Record { unique, test, .. })) => (unique, test),
             Some(Outstanding::File(Waiting::Unlock(_))) => {
                 self.unlocks.done(id);
@@ -310,7 +310,7 @@ impl Session {
 
     /// A deputy has dropped its locks on a file.
     pub(super) fn finish_unlock(&self, id: u64) -> Result<(), SessionError> {
-        match self.answered(id) {
+        match self.pending.remove(id) {
             Some(Outstanding::File(Waiting::Flush { reply, .. })) => self.reply_file(id, &reply),
             _ => Ok(()),
         }

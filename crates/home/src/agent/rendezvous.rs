@@ -60,18 +60,19 @@ impl Session {
         if proc::variable(deputy.job, "LD_PRELOAD").is_none() {
             supervisor.tell_shares(deputy.job);
         }
-        self.expect(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        self.pending
+            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
         let session = Arc::clone(self);
         let work = move || {
             let moved = agent.bring_home(pid, Why::Call(name), (Patience::for_one(), &mut |_| Ok(())));
             if moved.is_err()
-                && session.answered(id).is_some()
+                && session.pending.remove(id).is_some()
                 && let Err(error) = refuse(&session)
             {
                 session.end(&error);
             }
         };
-        if spawn("rendezvous", work).is_err() && self.answered(id).is_some() {
+        if spawn("rendezvous", work).is_err() && self.pending.remove(id).is_some() {
             return self.fail_call(id, libc::ENOMEM);
         }
         Ok(())

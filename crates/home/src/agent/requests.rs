@@ -2,7 +2,6 @@
 
 use std::os::fd::AsRawFd;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use afield_abi::errno;
@@ -51,7 +50,7 @@ impl Session {
         let validity = self.files.begin();
         let outcome = self.files.handle(&request.payload, reply);
         let validity = self.files.promised(&request.payload, validity);
-        self.serving.fetch_sub(1, Ordering::Release);
+        self.serving.finish();
         self.count_file(&request, reply);
         self.go_ahead(&request.payload, reply)?;
         let (id, asker) = (request.id, asker_of(&request.payload));
@@ -74,7 +73,7 @@ impl Session {
             {
                 Ok(None) => Next::More,
                 Ok(Some(request)) => {
-                    self.serving.fetch_add(1, Ordering::Acquire);
+                    self.serving.begin();
                     Next::Leave(request)
                 }
                 Err(error) => {
@@ -103,10 +102,10 @@ impl Session {
                     return Ok(Some(frame));
                 }
                 let mut reply = Vec::new();
-                self.serving.fetch_add(1, Ordering::Acquire);
+                self.serving.begin();
                 let validity = self.files.begin();
                 let outcome = self.files.handle(&frame.payload, &mut reply);
-                self.serving.fetch_sub(1, Ordering::Release);
+                self.serving.finish();
                 self.count_file(&frame, &reply);
                 self.finish_file(frame.id, asker_of(&frame.payload), outcome, validity, &mut reply)?;
             }
@@ -172,9 +171,9 @@ impl Session {
             .ok()
             .and_then(|(header, _)| Opcode::from_wire(header.opcode));
         match opcode {
-            Some(Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait) => {
-                self.expect(frame.id, Outstanding::File(Waiting::Beginning(false)))
-            }
+            Some(Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait) => self
+                .pending
+                .insert(frame.id, Outstanding::File(Waiting::Beginning(false))),
             _ => Ok(()),
         }
     }
@@ -238,7 +237,8 @@ impl Session {
         }
         let arguments = header.arguments.map(|argument| argument.get());
         self.facts.asked(deputy.pid, header.number.get(), arguments);
-        self.expect(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
+        self.pending
+            .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
         self.deliver(&deputy, Kind::Call, frame.id, &frame.payload)
     }
 
@@ -339,7 +339,8 @@ impl Session {
             return match file {
                 Err(errno) => self.fail_operation(frame.id, errno),
                 Ok(descriptor) => {
-                    self.expect(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+                    self.pending
+                        .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
                     let message = ToDeputy::Open {
                         handle: self.new_handles(1),
                         flags: header.argument.get() as u32,
@@ -380,7 +381,8 @@ impl Session {
             }
         }
         if answered {
-            self.expect(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+            self.pending
+                .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
         }
         self.deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
         match passing {
@@ -392,16 +394,16 @@ impl Session {
     /// The node cancels a request. It will be answered in any case.
     pub(super) fn cancel(&self, id: u64) -> Result<(), SessionError> {
         let is_homeward = |what: Option<&mut Outstanding>| matches!(what, Some(Outstanding::Homeward(_)));
-        if self.with_outstanding(id, is_homeward) && self.answered(id).is_some() {
+        if self.pending.with(id, is_homeward) && self.pending.remove(id).is_some() {
             return self.fail_call(id, libc::EINTR);
         }
-        let deputy = match self.interrupt(id) {
+        let deputy = match self.pending.interrupt(id) {
             Some(deputy) => Some(deputy),
             None => match self.streams.cancel(id) {
                 Some(Cancelled::Kept(Kind::Call)) => return self.fail_call(id, libc::EINTR),
                 Some(Cancelled::Kept(_)) => return self.fail_operation(id, libc::EINTR),
                 // It may have arrived there in between.
-                Some(Cancelled::Passing) => self.interrupt(id),
+                Some(Cancelled::Passing) => self.pending.interrupt(id),
                 None => None,
             },
         };
@@ -410,31 +412,6 @@ impl Session {
         };
         let _sent = lock(&deputy.status);
         self.deliver(&deputy, Kind::Cancel, id, &[])
-    }
-
-    /// Interrupts who waits for something here; or the deputy that does.
-    fn interrupt(&self, id: u64) -> Option<Arc<DeputyEntry>> {
-        self.with_outstanding(id, |what| match what {
-            Some(
-                Outstanding::Call(deputy, _)
-                | Outstanding::Handle(deputy, _)
-                | Outstanding::Share(deputy, _)
-                | Outstanding::Stream(deputy, _),
-            ) => Some(Arc::clone(deputy)),
-            Some(Outstanding::File(waiting)) => match waiting {
-                Waiting::Record { deputy, .. } => Some(Arc::clone(deputy)),
-                Waiting::Beginning(cancelled) => {
-                    *cancelled = true;
-                    None
-                }
-                Waiting::Thread(_) => {
-                    waiting.interrupt();
-                    None
-                }
-                Waiting::Flush { .. } | Waiting::Unlock(_) => None,
-            },
-            Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
-        })
     }
 
     /// Passes on what has waited for what was written before it. Those for whom its reader had to wait are done with, and who calls this may be the one who
@@ -526,7 +503,7 @@ impl Session {
         let Exit { pid, status, usage } = exit;
         let Some(deputy) = self.deputy(pid) else {
             // Its parent may be waiting to hear of this.
-            let killed = lock(&self.killed).remove(&pid);
+            let killed = self.killed.take(pid);
             return match killed {
                 Some((parent, children)) => self.tell_usage(parent, pid, usage, &children).map(drop),
                 None => Ok(()),
@@ -540,7 +517,7 @@ impl Session {
             own.children_usage
         };
         // Its own end may have been seen a moment ago.
-        lock(&self.killed).remove(&pid);
+        self.killed.take(pid);
         deputy.job_record.add_usage(&usage);
         if let Some(parent) = deputy.parent
             && self.tell_usage(parent, pid, usage, &children)?

@@ -315,7 +315,7 @@ impl<'a> Follower<'a> {
                 std::thread::sleep(round_trip * SHORT_TRIPS);
             }
             // It has ended, or has come with one with which it shares memory.
-            if !self.session.has(guest) {
+            if !self.session.deputies.contains(guest) {
                 continue;
             }
             let mut watcher = |progress| {
@@ -327,7 +327,7 @@ impl<'a> Follower<'a> {
             let brought = self.agent.bring_home(guest.pid, why, how);
             match (brought, supervisor) {
                 (Ok(_), Some(supervisor)) => supervisor.tell_returned(guest.pid),
-                (Err(why), _) if self.session.has(guest) => {
+                (Err(why), _) if self.session.deputies.contains(guest) => {
                     left.push(format!("process {}: {why}", guest.pid));
                 }
                 _ => {}

@@ -46,7 +46,7 @@ impl Home for Server<'_> {
             wants_spares,
             answer,
         };
-        let id = self.session.expect_own(what)?;
+        let id = self.session.pending.insert_unnumbered(what)?;
         self.session.streams.forking(pid, id);
         let message = ToDeputy::Fork { exit_signal, sibling };
         self.session.tell(&deputy, id, &message, None)

@@ -5,12 +5,18 @@
 //! thread, the switchboard, listens to all deputies and writes what they say to the link in the order in which each
 //! said it.
 
-use std::collections::HashMap;
+mod deputy_table;
+mod end;
+mod killed;
+mod load_cache;
+mod mounts;
+mod pending;
+mod poller;
+
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use afield_coordination::events;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
@@ -19,13 +25,21 @@ use afield_link::frame::Kind;
 use afield_link::stream::{LinkError, Writer};
 use afield_link::sys::Area;
 use afield_link::turns::Turns;
-use afield_link::wire::{CallReply, DESCRIPTORS_MAX, HandleReply, Inherited, Usage, Welcome, plain_error};
+use afield_link::wire::{CallReply, DESCRIPTORS_MAX, HandleReply, Inherited, Welcome, plain_error};
 use afield_plain::Plain;
 use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
-use afield_rpc::{Answer, BindError, CallError, DispatchError};
-use rustix::event::{EventfdFlags, epoll, eventfd};
+use afield_rpc::{BindError, CallError, DispatchError};
 use thiserror::Error;
 
+use self::deputy_table::{DeputyTable, LockedDeputies};
+use self::end::{EndReason, EndState};
+use self::killed::KilledDeputies;
+use self::load_cache::LoadCache;
+use self::mounts::AnnouncedMounts;
+pub use self::pending::Outstanding;
+use self::pending::{ActiveFileRequests, PendingRequests};
+use self::poller::Poller;
+pub use self::poller::Ready;
 use super::client::{Link, Process, State, Transport};
 use super::contact::Contact;
 use super::coordination::Journal;
@@ -36,12 +50,10 @@ use super::explain::{EndedJobs, Job};
 use super::facts::Facts;
 use super::migration::memory::Memories;
 use super::nodes::Connection;
-use super::record_locks::Waiting;
 use super::shared::SharedObjects;
 use super::spares::Spares;
 use super::stand_ins::StandIns;
 use super::streams::{Streams, Teller};
-use super::trips::Operation;
 use super::unlocks::Unlocks;
 use super::{Agent, lock};
 use crate::channel::{ChannelError, Incoming};
@@ -50,7 +62,6 @@ use crate::runtime::RuntimeDir;
 use afield_export::coherence::Coherence;
 use afield_export::files::prefetch::Generosity;
 use afield_export::files::{FileService, status_reply};
-use afield_export::mounts::Told;
 
 /// Why a session ended.
 #[derive(Debug, Error)]
@@ -126,34 +137,6 @@ impl From<rustix::io::Errno> for SessionError {
     }
 }
 
-/// A request of the node that has not been answered.
-#[derive(Debug)]
-pub enum Outstanding {
-    /// A call, with the deputy, and what it is to be counted as.
-    Call(Arc<DeputyEntry>, Operation),
-    /// An operation on a home object, with the same.
-    Handle(Arc<DeputyEntry>, Operation),
-    /// A fork, with the deputy.
-    Fork {
-        /// The parent's.
-        deputy: Arc<DeputyEntry>,
-        /// The child is to be its sibling.
-        sibling: bool,
-        /// There are to be deputies for its next forks.
-        wants_spares: bool,
-        /// Who wants to know.
-        answer: Answer<Result<u32, i32>>,
-    },
-    /// A file request that waits for something else than a file.
-    File(Waiting),
-    /// A copy of this home object, with the deputy that has it.
-    Share(Arc<DeputyEntry>, u64),
-    /// The same of a connection that is to be told of ahead.
-    Stream(Arc<DeputyEntry>, u64),
-    /// A call for which its guest comes home.
-    Homeward(Arc<DeputyEntry>),
-}
-
 /// What home has of a node that it has started itself.
 #[derive(Debug)]
 pub struct Embedded {
@@ -165,15 +148,9 @@ pub struct Embedded {
     pub fd_channel: FdChannel,
 }
 
-/// The end of a session.
-#[derive(Debug, Clone)]
-struct Over {
-    why: String,
-    /// The agent ends.
-    stopped: bool,
-}
-
-/// One link and what goes over it.
+/// A link to one node, and the state of the jobs that use it.
+///
+/// Each part synchronizes its own state. The methods here coordinate several parts.
 #[derive(Debug)]
 pub struct Session {
     /// The node's name as the user gave it first.
@@ -193,21 +170,14 @@ pub struct Session {
     /// What the node can be asked to do.
     pub node: NodeClient<Remote<Writer>>,
     pub turns: Turns,
-    /// What the node has been told of file systems.
-    told: Mutex<Told>,
+    mounts: AnnouncedMounts,
     /// Home's files.
     pub files: FileService,
-    /// The switchboard's ears.
-    pub epoll: OwnedFd,
-    /// Wakes the switchboard when there is something else to see than what deputies say.
-    pub wake: OwnedFd,
-    deputies: Mutex<HashMap<u32, Arc<DeputyEntry>>>,
-    pub(super) outstanding: Mutex<HashMap<u64, Outstanding>>,
-    own_next: AtomicU64,
+    pub(super) poller: Poller,
+    pub(super) deputies: DeputyTable,
+    pub(super) pending: PendingRequests,
     /// Tells it from others.
     pub(super) number: u64,
-    /// Deputies of guests that come from another node: these are not here yet.
-    pub(super) arriving: Mutex<HashMap<u32, Arc<DeputyEntry>>>,
     /// What has come of the memory of guests that leave.
     pub(super) memory: Memories,
     /// Home objects that guests pass to each other.
@@ -225,41 +195,24 @@ pub struct Session {
     pub(super) spares: Spares,
     /// Locks that guests have dropped, and deputies are about to.
     pub(super) unlocks: Unlocks,
-    /// Those that somebody has killed whose guests have not: their parents, and what their children have used.
-    pub(super) killed: Mutex<HashMap<u32, (u32, Usage)>>,
-    /// Jobs that have ended last.
-    pub(super) ended_jobs: Mutex<EndedJobs>,
+    pub(super) killed: KilledDeputies,
+    pub(super) ended_jobs: EndedJobs,
     /// What happens to its processes.
     pub(super) journal: Arc<Journal>,
-    /// What the node has said of its load, and when.
-    pub(super) latest_load: Mutex<Option<(Load, Instant)>>,
+    load_cache: LoadCache,
     /// Whether the node can be reached.
     pub(super) contact: Contact,
     /// Who has it.
     pub(super) agent: OnceLock<Weak<Agent>>,
-    /// Why it is over, when it is.
-    over: Mutex<Option<Over>>,
-    /// File requests that have been taken from the link and are being executed.
-    pub(super) serving: AtomicUsize,
+    end_state: EndState,
+    pub(super) serving: ActiveFileRequests,
 }
-
-/// Most killed deputies that are remembered.
-const KILLED_MAX: usize = 1024;
-
-/// Most requests that a node may have open at a time.
-const OUTSTANDING_MAX: usize = 1 << 16;
-
-/// What the switchboard hears of connections under.
-pub(super) const STREAMS: u64 = u64::MAX - 1;
 
 /// What the next session's number is.
 static SESSION_NEXT: AtomicU64 = AtomicU64::new(1);
 
 /// What the next home object's handle is. No two sessions have the same: a guest that is moved keeps its own.
 static HANDLE_NEXT: AtomicU64 = AtomicU64::new(1);
-
-/// Bit of the ids under which deputies are asked for what the node has not numbered as it does its requests.
-const OWN_ID: u64 = 1 << 62;
 
 impl Session {
     /// A session on a link whose first words have been exchanged.
@@ -283,14 +236,7 @@ impl Session {
             &[&NODE_INTERFACE],
             &welcome.interfaces,
         )?;
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        epoll::add(
-            &epoll,
-            &wake,
-            epoll::EventData::new_u64(u64::MAX),
-            epoll::EventFlags::IN | epoll::EventFlags::ET,
-        )?;
+        let poller = Poller::new()?;
         // On this machine, everything is at hand already.
         let tells_contents = welcome.keeps_contents && embedded.is_none();
         if embedded.is_none() {
@@ -319,9 +265,8 @@ impl Session {
             .answering_early(generosity, siblings);
         files.hear_of_mounts(told.told_apart(welcome.file_systems), told.names());
         let streams = Arc::new(Streams::new(fd_channel)?);
-        for call in streams.calls() {
-            let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
-            epoll::add(&epoll, call, epoll::EventData::new_u64(STREAMS), flags)?;
+        for source in streams.calls() {
+            poller.add_streams(source)?;
         }
         let facts = Arc::new(Facts::default());
         writer.set_piggyback(Arc::new(Teller {
@@ -344,15 +289,12 @@ impl Session {
             node: NodeClient::new(calls.remote(0)),
             calls,
             turns: Turns::new(reader)?,
-            told: Mutex::new(told),
+            mounts: AnnouncedMounts::new(told),
             files,
-            epoll,
-            wake,
-            deputies: Mutex::default(),
-            outstanding: Mutex::default(),
-            own_next: AtomicU64::new(0),
+            poller,
+            deputies: DeputyTable::default(),
+            pending: PendingRequests::default(),
             number: SESSION_NEXT.fetch_add(1, Ordering::Relaxed),
-            arriving: Mutex::default(),
             memory: Memories::default(),
             shared: SharedObjects::default(),
             streams,
@@ -362,14 +304,14 @@ impl Session {
             spares: Spares::default(),
             unlocks: Unlocks::default(),
             executed: Programs::default(),
-            killed: Mutex::default(),
-            ended_jobs: Mutex::default(),
+            killed: KilledDeputies::default(),
+            ended_jobs: EndedJobs::default(),
             journal,
-            latest_load: Mutex::default(),
+            load_cache: LoadCache::default(),
             contact: Contact::default(),
             agent: OnceLock::new(),
-            over: Mutex::new(None),
-            serving: AtomicUsize::new(0),
+            end_state: EndState::default(),
+            serving: ActiveFileRequests::default(),
         })
     }
 
@@ -451,7 +393,7 @@ impl Session {
             other => {
                 other?;
                 // It may have died since it was registered, and the news have gone ahead of the guest.
-                if !self.has(&entry) {
+                if !self.deputies.contains(&entry) {
                     self.node.kill(pid)?;
                 }
                 self.tell_of_silence(&entry)
@@ -459,15 +401,18 @@ impl Session {
         }
     }
 
-    /// Tells the node where file systems are mounted now, if that is not as it was.
+    /// Sends home's mount points to the node if they have changed.
     pub(super) fn tell_of_mounts(&self) -> Result<(), SessionError> {
-        let mut told = lock(&self.told);
-        if told.has_news() {
+        self.mounts.update(|mounts| {
             self.files
-                .hear_of_mounts(told.told_apart(self.welcome.file_systems), told.names());
-            self.node.mounts(told.points())?;
-        }
-        Ok(())
+                .hear_of_mounts(mounts.told_apart(self.welcome.file_systems), mounts.names());
+            Ok(self.node.mounts(mounts.points())?)
+        })
+    }
+
+    /// The node's load, from the cache if the last report is recent.
+    pub(super) fn load(&self) -> Result<Load, String> {
+        self.load_cache.get_or_fetch(|| self.node.load())
     }
 
     /// Numbers for handles; the first of them.
@@ -478,143 +423,97 @@ impl Session {
     /// Adds a deputy; if the session is over, why.
     pub fn register(&self, entry: &Arc<DeputyEntry>) -> Result<Option<String>, SessionError> {
         let old = {
-            let mut deputies = lock(&self.deputies);
-            if let Some(over) = &*lock(&self.over) {
-                return Ok(Some(over.why.clone()));
+            let mut deputies = self.deputies.lock();
+            if let Some(reason) = self.end_state.reason() {
+                return Ok(Some(reason.why));
             }
-            let old = deputies.insert(entry.pid, Arc::clone(entry));
+            let old = deputies.insert(entry);
             self.streams.joined(entry);
             let text = format!("on {}: {}", self.name, lock(&entry.status).command);
             self.journal.record(events::Kind::Start, entry.pid, text);
             if let Some(old) = &old {
-                self.keep_tally(old, deputies.values().map(|other| other.job));
+                self.ended_jobs
+                    .keep_tally(old, deputies.iter().map(|other| other.job));
             }
             old
         };
         entry.set_listener(self.number);
         if let Some(old) = old {
             // The pid was given out again before the end of its last owner's channel was seen.
-            let _ = epoll::delete(&self.epoll, old.channel());
+            self.poller.remove(&old);
             self.bury(&old)?;
         }
-        self.listen_to(entry)?;
-        if self.deputy_count() == 1 {
-            // It waits longer while there is none.
-            self.wake_switchboard();
+        self.poller.add(entry)?;
+        if self.deputies.count() == 1 {
+            // The event loop uses a longer time-out while there are no deputies.
+            self.poller.wake();
         }
         Ok(None)
     }
 
-    /// The switchboard hears what a deputy says from now on.
-    pub(super) fn listen_to(&self, entry: &DeputyEntry) -> rustix::io::Result<()> {
-        let mut flags = epoll::EventFlags::IN;
-        if entry.has_pending() {
-            flags |= epoll::EventFlags::OUT;
-        }
-        let data = epoll::EventData::new_u64(u64::from(entry.pid));
-        epoll::add(&self.epoll, entry.channel(), data, flags)
-    }
-
     /// A guest comes from another node, and its deputy with it; if the session is over, why.
     pub(super) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Option<String> {
-        let mut deputies = lock(&self.deputies);
-        if let Some(over) = &*lock(&self.over) {
-            return Some(over.why.clone());
+        let mut deputies = self.deputies.lock();
+        if let Some(reason) = self.end_state.reason() {
+            return Some(reason.why);
         }
-        deputies.insert(entry.pid, Arc::clone(entry));
+        deputies.insert(entry);
         self.streams.joined(entry);
         // Ahead of all that it does there.
         self.journal
             .record(events::Kind::Move, entry.pid, format!("to {}", self.name));
         drop(deputies);
-        self.wake_switchboard();
+        self.poller.wake();
         None
     }
 
     /// A guest has gone to another node.
     pub(super) fn let_go(&self, entry: &DeputyEntry) {
-        lock(&self.deputies).remove(&entry.pid);
+        self.deputies.lock().remove(entry.pid);
         self.streams.left(entry.pid);
-    }
-
-    fn wake_switchboard(&self) {
-        let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
     /// Takes a deputy out.
     pub fn unregister(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
-        let entry = self.take_out(&mut lock(&self.deputies), pid)?;
+        let entry = self.take_out(&mut self.deputies.lock(), pid)?;
         self.files.end_start(pid);
-        let _ = epoll::delete(&self.epoll, entry.channel());
+        self.poller.remove(&entry);
         Some(entry)
     }
 
     /// Takes out a deputy whose channel has ended; not one that has its pid now (the same process, trying again).
     pub fn unregister_this(&self, entry: &Arc<DeputyEntry>) {
         {
-            let mut deputies = lock(&self.deputies);
-            if deputies
-                .get(&entry.pid)
-                .is_some_and(|other| Arc::ptr_eq(other, entry))
-            {
+            let mut deputies = self.deputies.lock();
+            if deputies.contains(entry) {
                 self.take_out(&mut deputies, entry.pid);
-                self.note_killed(entry);
+                // Under the table's lock, since the node may report the guest's exit at any moment.
+                self.killed.record(entry);
                 self.files.end_start(entry.pid);
             }
         }
-        let _ = epoll::delete(&self.epoll, entry.channel());
+        self.poller.remove(entry);
     }
 
-    /// Takes note of a deputy that has ended before its guest: when the node says what the guest has used, its parent is told. This is one step with taking it out, since the node may say so at any moment.
-    fn note_killed(&self, entry: &DeputyEntry) {
-        let status = lock(&entry.status);
-        if let Some(parent) = entry.parent.filter(|_| !status.ending) {
-            let mut killed = lock(&self.killed);
-            // The node says of each how it has ended, if it was there.
-            if killed.len() >= KILLED_MAX {
-                killed.clear();
-            }
-            killed.insert(entry.pid, (parent, status.children_usage));
-        }
-    }
-
-    fn take_out(&self, deputies: &mut HashMap<u32, Arc<DeputyEntry>>, pid: u32) -> Option<Arc<DeputyEntry>> {
-        let entry = deputies.remove(&pid)?;
+    fn take_out(&self, deputies: &mut LockedDeputies<'_>, pid: u32) -> Option<Arc<DeputyEntry>> {
+        let entry = deputies.remove(pid)?;
         self.streams.left(pid);
         self.journal
             .record(events::Kind::End, pid, format!("on {}", self.name));
         self.files.unusual().forget(pid);
-        self.keep_tally(&entry, deputies.values().map(|other| other.job));
+        self.ended_jobs
+            .keep_tally(&entry, deputies.iter().map(|other| other.job));
         Some(entry)
-    }
-
-    /// Looks at the deputies; none comes or goes meanwhile.
-    pub(super) fn with_deputies<T>(&self, look: impl FnOnce(&HashMap<u32, Arc<DeputyEntry>>) -> T) -> T {
-        look(&lock(&self.deputies))
     }
 
     /// The deputy of a pid.
     pub fn deputy(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
-        let here = lock(&self.deputies).get(&pid).cloned();
-        here.or_else(|| lock(&self.arriving).get(&pid).cloned())
-    }
-
-    /// Whether this deputy is still there.
-    pub(super) fn has(&self, entry: &Arc<DeputyEntry>) -> bool {
-        let deputies = lock(&self.deputies);
-        deputies
-            .get(&entry.pid)
-            .is_some_and(|other| Arc::ptr_eq(other, entry))
+        self.deputies.get(pid)
     }
 
     /// All deputies.
     pub fn all_deputies(&self) -> Vec<Arc<DeputyEntry>> {
-        lock(&self.deputies).values().cloned().collect()
-    }
-
-    /// Count of deputies.
-    pub fn deputy_count(&self) -> usize {
-        lock(&self.deputies).len()
+        self.deputies.all()
     }
 
     /// For `afield ps`.
@@ -643,7 +542,7 @@ impl Session {
     pub fn link(&self) -> Link {
         Link {
             node: self.name.clone(),
-            processes: self.deputy_count() as u32,
+            processes: self.deputies.count() as u32,
             transport: self.writer.status().map(|status| {
                 let traffic = status.traffic;
                 Transport {
@@ -667,7 +566,8 @@ impl Session {
         payload: &[u8],
     ) -> Result<(), SessionError> {
         if !entry.send(kind, id, payload, None)? {
-            self.want_writable(entry);
+            // Fails only if the channel is no longer watched.
+            let _ = self.poller.watch_writable(entry, true);
         }
         Ok(())
     }
@@ -681,50 +581,10 @@ impl Session {
         descriptor: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
         if !entry.tell(id, message, descriptor)? {
-            self.want_writable(entry);
+            // Fails only if the channel is no longer watched.
+            let _ = self.poller.watch_writable(entry, true);
         }
         Ok(())
-    }
-
-    fn want_writable(&self, entry: &DeputyEntry) {
-        // It may be gone already.
-        let _ = epoll::modify(
-            &self.epoll,
-            entry.channel(),
-            epoll::EventData::new_u64(u64::from(entry.pid)),
-            epoll::EventFlags::IN | epoll::EventFlags::OUT,
-        );
-    }
-
-    /// Notes a request before it is handed on.
-    pub fn expect(&self, id: u64, what: Outstanding) -> Result<(), SessionError> {
-        let mut outstanding = lock(&self.outstanding);
-        if outstanding.len() >= OUTSTANDING_MAX {
-            return Err(SessionError::Violation("too many requests at a time".to_owned()));
-        }
-        if outstanding.insert(id, what).is_some() {
-            return Err(SessionError::Violation(format!(
-                "request {id:#x} was made before it was answered"
-            )));
-        }
-        Ok(())
-    }
-
-    /// Takes note of a request that the node has not numbered; the number that it has now.
-    pub fn expect_own(&self, what: Outstanding) -> Result<u64, SessionError> {
-        let id = OWN_ID | self.own_next.fetch_add(1, Ordering::Relaxed);
-        self.expect(id, what)?;
-        Ok(id)
-    }
-
-    /// A request is about to be answered.
-    pub fn answered(&self, id: u64) -> Option<Outstanding> {
-        lock(&self.outstanding).remove(&id)
-    }
-
-    /// Looks at a request that has not been answered.
-    pub fn with_outstanding<T>(&self, id: u64, look: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
-        look(lock(&self.outstanding).get_mut(&id))
     }
 
     /// A deputy is no more: the guest follows, and what it had asked is answered.
@@ -743,7 +603,7 @@ impl Session {
         if !lock(&entry.status).ending {
             self.node.kill(entry.pid)?;
         }
-        for (id, what) in self.forget_requests_of(entry) {
+        for (id, what) in self.pending.remove_all_of(entry) {
             match what {
                 Outstanding::Call(..) | Outstanding::Homeward(_) => self.fail_call(id, libc::EINTR)?,
                 Outstanding::Handle(..) | Outstanding::Share(..) => self.fail_operation(id, libc::EINTR)?,
@@ -756,22 +616,6 @@ impl Session {
             }
         }
         Ok(())
-    }
-
-    /// What a guest has asked and not been answered.
-    pub(super) fn forget_requests_of(&self, entry: &Arc<DeputyEntry>) -> Vec<(u64, Outstanding)> {
-        let of_this = |what: &mut Outstanding| match what {
-            Outstanding::Call(deputy, _)
-            | Outstanding::Handle(deputy, _)
-            | Outstanding::Share(deputy, _)
-            | Outstanding::Stream(deputy, _)
-            | Outstanding::Homeward(deputy)
-            | Outstanding::Fork { deputy, .. } => Arc::ptr_eq(deputy, entry),
-            Outstanding::File(waiting) => waiting.deputy().is_some_and(|deputy| Arc::ptr_eq(deputy, entry)),
-        };
-        lock(&self.outstanding)
-            .extract_if(|_, what| of_this(what))
-            .collect()
     }
 
     /// Answers a call in a deputy's place.
@@ -815,7 +659,7 @@ impl Session {
 
     /// Why it has ended, for users.
     pub fn why_over(&self) -> String {
-        let why = lock(&self.over).as_ref().map(|over| over.why.clone());
+        let why = self.end_state.reason().map(|reason| reason.why);
         self.gone(&why.unwrap_or_default())
     }
 
@@ -826,26 +670,21 @@ impl Session {
             return;
         }
         let why = error.to_string();
-        {
-            // Whoever registers a deputy sees it.
-            let _deputies = lock(&self.deputies);
-            let mut over = lock(&self.over);
-            if over.is_some() {
-                return;
-            }
-            *over = Some(Over {
-                stopped: matches!(error, SessionError::Stopped),
-                why: why.clone(),
-            });
+        let reason = EndReason {
+            why: why.clone(),
+            stopped: matches!(error, SessionError::Stopped),
+        };
+        if !self.end_state.set(&self.deputies.lock(), reason) {
+            return;
         }
         self.writer.shutdown();
         self.calls.close(&why);
-        self.wake_switchboard();
+        self.poller.wake();
     }
 
     /// Tells a deputy that its guest is gone, or will never be.
     pub(super) fn dismiss(&self, entry: &DeputyEntry) {
-        let Some(Over { why, stopped }) = lock(&self.over).clone() else {
+        let Some(EndReason { why, stopped }) = self.end_state.reason() else {
             return;
         };
         let started = {
@@ -864,6 +703,6 @@ impl Session {
 
     /// Whether it has ended.
     pub fn is_over(&self) -> bool {
-        lock(&self.over).is_some()
+        self.end_state.is_set()
     }
 }

@@ -53,7 +53,8 @@ impl Session {
             }
         }
         self.streams.hold(handle, Holder::Agent);
-        self.expect(id, Outstanding::Share(Arc::clone(deputy), handle))?;
+        self.pending
+            .insert(id, Outstanding::Share(Arc::clone(deputy), handle))?;
         self.tell(deputy, id, &ToDeputy::Share { handle }, None)
     }
 
@@ -65,7 +66,7 @@ impl Session {
         result: Result<(), i32>,
         descriptor: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
-        let handle = self.with_outstanding(id, |what| match what {
+        let handle = self.pending.with(id, |what| match what {
             Some(Outstanding::Share(of, handle)) if Arc::ptr_eq(of, deputy) => Some(Some(*handle)),
             // It is closed.
             Some(Outstanding::Stream(of, _)) if Arc::ptr_eq(of, deputy) => Some(None),
@@ -75,7 +76,7 @@ impl Session {
             tracing::warn!(pid = deputy.pid, id, "a deputy shares what was not asked for");
             return Ok(());
         };
-        self.answered(id);
+        self.pending.remove(id);
         let Some(handle) = handle else {
             return Ok(());
         };

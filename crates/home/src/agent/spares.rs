@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
 use afield_link::wire::{CallHeader, HandleHeader, HandleOp};
-use rustix::event::epoll;
 
 use super::deputies::DeputyEntry;
 use super::lock;
@@ -205,7 +204,7 @@ impl Session {
         let spare = DeputyEntry::of_child(owner, pid, Some(owner.pid), channel);
         spare.set_listener(self.number);
         let spare = Arc::new(spare);
-        self.listen_to(&spare)?;
+        self.poller.add(&spare)?;
         let since = Instant::now();
         let number = self.spares.numbers.fetch_add(1, Ordering::Relaxed);
         let deputy = spare;
@@ -241,7 +240,7 @@ impl Session {
         };
         let child = spare.deputy;
         // The switchboard hears it as a guest's deputy from now on.
-        let _ = epoll::delete(&self.epoll, child.channel());
+        self.poller.remove(&child);
         child.begin();
         self.streams.forked_at_once(parent.pid, pid);
         self.enter_child(&parent, &child)?;
@@ -349,7 +348,7 @@ impl Session {
             .spare(deputy.pid)
             .is_some_and(|spare| Arc::ptr_eq(&spare, deputy));
         if is_one {
-            let _ = epoll::delete(&self.epoll, deputy.channel());
+            self.poller.remove(deputy);
             self.node.recall_spares(deputy.parent.unwrap_or_default())?;
         }
         Ok(is_one)

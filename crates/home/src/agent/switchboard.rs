@@ -2,20 +2,17 @@
 
 use std::mem::MaybeUninit;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire;
 use afield_rpc::CallError;
-use rustix::event::{Timespec, epoll};
-use rustix::io::Errno;
 
 use super::deputies::DeputyEntry;
 use super::lock;
 use super::requests::changes_rights;
-use super::session::{Outstanding, STREAMS, Session, SessionError};
+use super::session::{Outstanding, Ready, Session, SessionError};
 use super::streams::canonical;
 use super::trips::Operation;
 use crate::channel::{ChannelError, Received};
@@ -45,7 +42,7 @@ impl Session {
         let mut trimmed = Instant::now();
         let mut owned = Instant::now();
         while !self.is_over() {
-            let period = match self.deputy_count() {
+            let period = match self.deputies.count() {
                 _ if self.streams.is_unfinished() => UNFINISHED_PERIOD,
                 0 => TRIM_PERIOD,
                 _ => WATCH_PERIOD,
@@ -82,46 +79,29 @@ impl Session {
     }
 
     fn listen_once(self: &Arc<Self>, period: Duration) -> Result<(), SessionError> {
-        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
-        let timeout = Timespec {
-            tv_sec: period.as_secs() as i64,
-            tv_nsec: i64::from(period.subsec_nanos()),
-        };
-        let (events, _) = match epoll::wait(&self.epoll, &mut events[..], Some(&timeout)) {
-            Ok(events) => events,
-            Err(Errno::INTR) => return Ok(()),
-            Err(errno) => return Err(errno.into()),
-        };
-        for event in events.iter() {
-            // A deputy that ended since has left nothing to do, nor has what only wakes.
-            if event.data.u64() == STREAMS {
+        let mut events = [const { MaybeUninit::uninit() }; EVENTS];
+        for ready in self.poller.wait(&mut events, period)? {
+            let Ready::Deputy {
+                pid,
+                readable,
+                writable,
+            } = ready
+            else {
                 self.hear_streams()?;
                 continue;
-            }
-            let pid = u32::try_from(event.data.u64());
-            let find = |pid| self.deputy(pid).or_else(|| self.spare(pid));
-            let Some(deputy) = pid.ok().and_then(find) else {
+            };
+            // The deputy may have been removed since the wait returned.
+            let Some(deputy) = self.deputy(pid).or_else(|| self.spare(pid)) else {
                 continue;
             };
-            let flags = event.flags;
-            if flags.contains(epoll::EventFlags::OUT) && self.flush(&deputy) {
-                epoll::modify(
-                    &self.epoll,
-                    deputy.channel(),
-                    epoll::EventData::new_u64(u64::from(deputy.pid)),
-                    epoll::EventFlags::IN,
-                )?;
-                // Something may have been left over between the two.
+            if writable && self.flush(&deputy) {
+                self.poller.watch_writable(&deputy, false)?;
+                // Another thread may have queued output since the flush.
                 if deputy.has_pending() {
-                    epoll::modify(
-                        &self.epoll,
-                        deputy.channel(),
-                        epoll::EventData::new_u64(u64::from(deputy.pid)),
-                        epoll::EventFlags::IN | epoll::EventFlags::OUT,
-                    )?;
+                    self.poller.watch_writable(&deputy, true)?;
                 }
             }
-            if flags.intersects(epoll::EventFlags::IN | epoll::EventFlags::HUP | epoll::EventFlags::ERR) {
+            if readable {
                 self.hear(&deputy)?;
             }
         }
@@ -189,7 +169,7 @@ impl Session {
     }
 
     fn pass_reply(&self, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Result<(), SessionError> {
-        let asked = self.with_outstanding(frame.id, |what| {
+        let asked = self.pending.with(frame.id, |what| {
             let (kind, of, operation) = match what? {
                 Outstanding::Call(of, operation) => (Kind::CallReply, of, *operation),
                 Outstanding::Handle(of, operation) => (Kind::HandleReply, of, *operation),
@@ -213,7 +193,7 @@ impl Session {
         if let Operation::Call(nr::PRLIMIT64 | nr::SETRLIMIT) = operation {
             self.streams.look_at_outputs(deputy.pid);
         }
-        self.answered(frame.id);
+        self.pending.remove(frame.id);
         deputy.count_answer(operation, frame.payload.len());
         self.streams.answered(frame.id);
         Ok(self.writer.write_frame(frame.kind, frame.id, &[&frame.payload])?)
@@ -301,7 +281,7 @@ impl Session {
             sibling,
             wants_spares,
             answer,
-        }) = self.answered(id)
+        }) = self.pending.remove(id)
         else {
             return Ok(());
         };
@@ -425,15 +405,9 @@ impl Session {
     /// their deputies end, which is when others see that they are gone.
     fn say_farewell(&self) {
         let deadline = Instant::now() + FAREWELL_MAX;
-        while self.serving.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        // What waits for a lock must not get it now.
-        for what in lock(&self.outstanding).values() {
-            if let Outstanding::File(waiting) = what {
-                waiting.interrupt();
-            }
-        }
+        self.serving.wait_idle(deadline);
+        // Closing the files releases locks, which waiting requests must not acquire.
+        self.pending.interrupt_lock_waits();
         self.files.close_all();
         for deputy in self.all_deputies() {
             self.dismiss(&deputy);
@@ -444,9 +418,8 @@ impl Session {
         for deputy in self.all_deputies() {
             self.unregister(deputy.pid);
         }
-        // What is still asked of deputies keeps their channels open, and with them those of children they have just
-        // made, which nobody knows of yet and which would wait for ever.
-        let left: Vec<_> = lock(&self.outstanding).drain().collect();
-        drop(left);
+        // Pending requests keep their deputies' channels open, and thereby those of newly forked children that
+        // are not registered yet and would wait forever.
+        self.pending.clear();
     }
 }

@@ -84,7 +84,7 @@ impl Session {
             if let Some(agent) = agent {
                 agent.vacate(&session);
             }
-            if let Err(error) = answer.send(&(session.deputy_count() as u32)) {
+            if let Err(error) = answer.send(&(session.deputies.count() as u32)) {
                 debug!("node {}: {error}", session.name);
             }
         };
@@ -98,7 +98,7 @@ impl Session {
 impl Agent {
     fn vacate(self: &Arc<Self>, session: &Arc<Session>) {
         let mut outcomes: BTreeMap<u32, Outcome> = BTreeMap::new();
-        let mut refuges = match session.deputy_count() {
+        let mut refuges = match session.deputies.count() {
             0 => return,
             _ => self.refuges(session),
         };
@@ -136,7 +136,7 @@ impl Agent {
                     Err(why) => outcome.stay.push((deputy.pid, why)),
                 }
             }
-            if !has_changed && round > 0 || session.deputy_count() == 0 {
+            if !has_changed && round > 0 || session.deputies.count() == 0 {
                 break;
             }
         }

@@ -817,7 +817,9 @@ impl Piggyback for Teller {
 impl Session {
     /// Asks a deputy for a connection that is to be told of ahead.
     pub(super) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
-        let id = self.expect_own(Outstanding::Stream(Arc::clone(deputy), handle))?;
+        let id = self
+            .pending
+            .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
         self.tell(deputy, id, &ToDeputy::ReadAhead { handle }, None)
     }
 
@@ -829,7 +831,7 @@ impl Session {
         course: Course,
         file: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
-        let handle = self.with_outstanding(id, |what| match what {
+        let handle = self.pending.with(id, |what| match what {
             Some(Outstanding::Stream(of, handle)) if Arc::ptr_eq(of, deputy) => Some(*handle),
             _ => None,
         });
@@ -837,7 +839,7 @@ impl Session {
             warn!(pid = deputy.pid, id, "a deputy shares what was not asked for");
             return Ok(());
         };
-        self.answered(id);
+        self.pending.remove(id);
         let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
         self.streams.begin(handle, file, course);
         let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));

@@ -497,7 +497,7 @@ impl Node {
         while self.reader.read_frame().is_ok() {}
         assert!(self.session.is_over());
         let start = Instant::now();
-        while self.session.deputy_count() > 0 {
+        while self.session.deputies.count() > 0 {
             assert!(start.elapsed() < Duration::from_secs(10));
             std::thread::sleep(Duration::from_millis(1));
         }

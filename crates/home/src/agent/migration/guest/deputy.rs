@@ -5,7 +5,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_link::moving::Refusal;
-use rustix::event::epoll;
 
 use crate::agent::deputies::DeputyEntry;
 use crate::agent::lock;
@@ -81,7 +80,7 @@ impl Passage<'_> {
     /// The target's session listens to the deputy from now on: it answers what the guest's process asks while it is being made. Without one, the mover does.
     pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> std::io::Result<()> {
         let _heard = lock(&self.deputy.incoming);
-        let _ = epoll::delete(&self.source.epoll, self.deputy.channel());
+        self.source.poller.remove(&self.deputy);
         self.deputy.set_listener(target.map_or(0, |target| target.number));
         let Some(target) = target else { return Ok(()) };
         {
@@ -89,15 +88,17 @@ impl Passage<'_> {
             let mut status = lock(&self.deputy.status);
             status.left_lock_files = std::mem::take(&mut status.lock_files);
         }
-        lock(&target.arriving).insert(self.deputy.pid, Arc::clone(&self.deputy));
-        Ok(target.listen_to(&self.deputy)?)
+        target.deputies.add_arriving(&self.deputy);
+        Ok(target.poller.add(&self.deputy)?)
     }
 
     /// From here on the guest is at the target.
     pub(super) fn commit(&self, target: &Arc<Session>) -> Result<(), String> {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
         let _heard = lock(&deputy.incoming);
-        if self.source.is_over() || !self.source.has(deputy) || lock(&target.arriving).remove(&pid).is_none()
+        if self.source.is_over()
+            || !self.source.deputies.contains(deputy)
+            || !target.deputies.remove_arriving(pid)
         {
             return Err("it has ended meanwhile".to_owned());
         }
@@ -161,9 +162,9 @@ impl Passage<'_> {
         let _heard = lock(&deputy.incoming);
         if deputy.listener() != self.source.number {
             if let Some(target) = target {
-                let _ = epoll::delete(&target.epoll, deputy.channel());
-                lock(&target.arriving).remove(&deputy.pid);
-                target.forget_requests_of(deputy);
+                target.poller.remove(deputy);
+                target.deputies.remove_arriving(deputy.pid);
+                target.pending.remove_all_of(deputy);
                 let mut status = lock(&deputy.status);
                 status.lock_files = std::mem::take(&mut status.left_lock_files);
             } else {
@@ -171,7 +172,7 @@ impl Passage<'_> {
             }
             deputy.set_listener(self.source.number);
             // If it has ended meanwhile, that is heard at once.
-            let _ = self.source.listen_to(deputy);
+            let _ = self.source.poller.add(deputy);
         }
         let news = lock(&deputy.status).news.take().unwrap_or_default();
         self.deliver(self.source, news);

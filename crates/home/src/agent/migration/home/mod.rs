@@ -153,7 +153,9 @@ impl Target for Home<'_, '_> {
             watcher(Progress::Waiting(notice))?;
         }
         let mut members = self.group.completed.values();
-        match self.session.is_over() || members.any(|(member, _)| !self.session.has(&member.deputy)) {
+        match self.session.is_over()
+            || members.any(|(member, _)| !self.session.deputies.contains(&member.deputy))
+        {
             true => Err("it has ended meanwhile".to_owned()),
             false => Ok(()),
         }

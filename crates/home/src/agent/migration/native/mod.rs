@@ -274,7 +274,7 @@ impl Source for Natives<'_> {
 
     fn hand_over(&mut self, pid: u32) -> Result<(), String> {
         let member = self.described.get(&pid).ok_or("it is not stopped")?;
-        lock(&self.target.arriving).insert(pid, Arc::clone(&member.deputy));
+        self.target.deputies.add_arriving(&member.deputy);
         Ok(())
     }
 
@@ -315,7 +315,7 @@ impl Source for Natives<'_> {
             .inspect_err(|_| {
                 target.unregister(deputy.pid);
             })?;
-        lock(&target.arriving).remove(&deputy.pid);
+        target.deputies.remove_arriving(deputy.pid);
         // If the link is gone, the session ends, and says so.
         for signal in news {
             let _ = target.hear_message(deputy, 0, FromDeputy::Signal(signal), None);
@@ -328,7 +328,9 @@ impl Source for Natives<'_> {
     }
 
     fn resume(&mut self) {
-        lock(&self.target.arriving).retain(|pid, _| !self.stopped.contains_key(pid));
+        self.target
+            .deputies
+            .retain_arriving(|pid| !self.stopped.contains_key(&pid));
         *self = Self::new(self.agent, self.target, self.route);
     }
 }
