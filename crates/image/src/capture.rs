@@ -430,6 +430,7 @@ fn ask(
         keys: allocated_keys(injector, &leader)?,
         ids: Ids::read(injector, &leader, scratch.results)?,
         credentials: None,
+        lock_owners: Default::default(),
         barriers,
         dumpable,
         threads: Vec::with_capacity(callers.len()),

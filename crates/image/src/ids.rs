@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::image::Image;
 use crate::pages;
+use crate::sys::memory;
 
 /// Whether all threads but the first one have their ids where the kernel is to clear them at their ends, as the C library notes them: then they can be corrected, and the process can be made anew
 /// where threads cannot choose their ids. `pieces` are all that [`crate::Pages`] gives.
@@ -35,42 +36,78 @@ pub fn notes_ids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>
 }
 
 impl Image {
-    /// Finds a thread other than the first that holds a glibc lock which records its id. With a new id it could not
-    /// unlock it. Later `pieces` replace earlier ones.
-    pub fn lock_holder<'a>(&self, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> Option<u32> {
+    /// Finds the words in `pieces` that equal the id of a thread other than the first, and so may name the owner of a
+    /// lock. Returns their addresses and values.
+    pub fn find_lock_owners<'a>(&self, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> BTreeMap<u64, u32> {
         let mut ids: Vec<u32> = self.threads.iter().skip(1).map(|thread| thread.id).collect();
         ids.sort_unstable();
-        let range = *ids.first()?..=*ids.last()?;
-        let mut held: BTreeMap<u64, u32> = BTreeMap::new();
+        let mut found: BTreeMap<u64, u32> = BTreeMap::new();
+        let (Some(&lowest), Some(&highest)) = (ids.first(), ids.last()) else {
+            return found;
+        };
         for (spans, mut bytes) in pieces.into_iter().filter_map(|piece| pages::parse(piece)) {
             for span in spans {
-                let (words, _) = bytes.split_off(..span.length() as usize)?.as_chunks::<4>();
-                while let Some((&stale, _)) = held.range(span.start..span.end).next() {
-                    held.remove(&stale);
-                }
+                let (words, _) = bytes
+                    .split_off(..span.length() as usize)
+                    .unwrap_or_default()
+                    .as_chunks::<4>();
                 for (index, word) in words.iter().enumerate().step_by(2) {
                     let id = u32::from_ne_bytes(*word);
-                    if range.contains(&id) && ids.binary_search(&id).is_ok() && is_owner_field(words, index) {
-                        held.insert(span.start + 4 * index as u64, id);
+                    if (lowest..=highest).contains(&id) && ids.binary_search(&id).is_ok() {
+                        found.insert(span.start + 4 * index as u64, id);
                     }
                 }
             }
         }
-        held.into_values().next()
+        found
     }
 }
 
-/// Whether a word looks like the owner of a write-locked `pthread_rwlock_t`, or of a locked `pthread_mutex_t` that is
-/// recursive, error-checking, robust or priority-inheriting.
-fn is_owner_field(words: &[[u8; 4]], index: usize) -> bool {
-    const FUTEX_TID_MASK: u32 = 0x3fff_ffff;
-    const TYPE_AND_PROTOCOL: u32 = 0x33;
-    const NORMAL_OR_ADAPTIVE: [u32; 2] = [0, 3];
+/// The bits of a futex word that hold a thread id.
+const FUTEX_TID_MASK: u32 = 0x3fff_ffff;
+
+/// If `address` is the owner field of a glibc lock that thread `old` holds, gives the lock to `new`, which could not
+/// unlock it otherwise.
+pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::io::Result<()> {
+    for before in owner_fields(pid, address, old) {
+        let mut word = [0; 4];
+        memory::read(pid, address - before, &mut word)?;
+        let word = u32::from_ne_bytes(word) & !FUTEX_TID_MASK | new;
+        memory::write(pid, address - before, &word.to_ne_bytes())?;
+    }
+    Ok(())
+}
+
+/// How many bytes before `address` a locked `pthread_mutex_t` or `pthread_rwlock_t` stores `id`. These words are
+/// rewritten, so the rest of the structure has to match as well.
+fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
+    const RECURSIVE: u32 = 1;
+    const ERROR_CHECKING: u32 = 2;
+    const SHARING_AND_ELISION: u32 = 0x380;
     let fields = |before: usize| {
-        let fields: &[_; 5] = words.get(index.checked_sub(before)?..)?.first_chunk()?;
-        Some(fields.map(u32::from_ne_bytes))
+        let mut fields = [[0u8; 4]; 10];
+        memory::read(
+            pid,
+            address.checked_sub(4 * before as u64)?,
+            fields.as_flattened_mut(),
+        )
+        .ok()?;
+        Some(fields.map(u32::from_ne_bytes)).filter(|fields| fields[before] == id)
     };
-    let is_mutex = matches!(fields(2), Some([lock, _count, owner, 1..=u32::MAX, kind @ 0..1024])
-        if [1, 2, owner].contains(&(lock & FUTEX_TID_MASK)) && !NORMAL_OR_ADAPTIVE.contains(&(kind & TYPE_AND_PROTOCOL)));
-    is_mutex || matches!(fields(6), Some([readers, _writers, 1 | 3, 1 | 3, 0]) if readers & 3 == 3)
+    if let Some([lock, count, owner, users, kind, 0, robust_list @ ..]) = fields(2)
+        && (1..1024).contains(&users)
+    {
+        match (kind & !SHARING_AND_ELISION, count) {
+            (RECURSIVE, 1..1024) | (ERROR_CHECKING, 0) if matches!(lock, 1 | 2) && robust_list == [0; 4] => {
+                return &[0];
+            }
+            // Robust and priority-inheriting mutexes also have the id in their futex word.
+            (16..20 | 32..36 | 48..52, 1..1024) if lock & FUTEX_TID_MASK == owner => return &[0, 8],
+            _ => {}
+        }
+    }
+    match fields(6) {
+        Some([readers, _writers, 1 | 3, 1 | 3, 0, 0, _owner, 0 | 1, 0, 0]) if readers & 3 == 3 => &[0],
+        _ => &[],
+    }
 }

@@ -83,6 +83,9 @@ pub struct Image {
     /// Its deputy's credentials, if the target is home. They never come from a node.
     #[serde(skip)]
     pub credentials: Option<Credentials>,
+    /// The result of [`Image::find_lock_owners`], if threads may get new ids.
+    #[serde(skip)]
+    pub lock_owners: std::collections::BTreeMap<u64, u32>,
     /// Commands by which it has registered for `membarrier`.
     pub barriers: u32,
     /// `PR_GET_DUMPABLE`

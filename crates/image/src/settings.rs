@@ -176,7 +176,7 @@ pub(crate) fn restore(
 /// The priorities that a node imposes on its guests. They apply while a process is there, and do not leave with it.
 #[derive(Debug)]
 pub struct NodePriorities {
-    /// What a new guest inherits.
+    /// The values that a new guest inherits.
     inherited: [(Setting, i64); 3],
     /// All guests run under `SCHED_IDLE`.
     is_idle: bool,

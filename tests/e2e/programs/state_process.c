@@ -167,19 +167,29 @@ PROBE(THREADS) {
     move_with_thread(named_thread);
 }
 
-// Holds locks that record its id, one kind after the other, while the move begins.
+// Holds each kind of lock that records its id, and a copy of the id that is no lock.
 static void locking_thread(void) {
-    static pthread_mutex_t mutex = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP;
-    static pthread_rwlock_t rwlock = PTHREAD_RWLOCK_INITIALIZER;
-    pthread_mutex_lock(&mutex);
-    pthread_barrier_wait(&barrier);
-    usleep(400000);
+    pthread_mutexattr_t kinds[4];
+    pthread_mutex_t mutexes[4];
+    pthread_rwlock_t rwlock = PTHREAD_RWLOCK_INITIALIZER;
+    volatile int data[10] = {1, 1, gettid(), 1, 1, 0, -gettid()};
+    for (int i = 0; i < 4; i++)
+        pthread_mutexattr_init(&kinds[i]);
+    pthread_mutexattr_settype(&kinds[0], PTHREAD_MUTEX_RECURSIVE);
+    pthread_mutexattr_settype(&kinds[1], PTHREAD_MUTEX_ERRORCHECK);
+    pthread_mutexattr_setrobust(&kinds[2], PTHREAD_MUTEX_ROBUST);
+    pthread_mutexattr_setprotocol(&kinds[3], PTHREAD_PRIO_INHERIT);
+    for (int i = 0; i < 4; i++) {
+        pthread_mutex_init(&mutexes[i], &kinds[i]);
+        pthread_mutex_lock(&mutexes[i]);
+    }
     pthread_rwlock_wrlock(&rwlock);
-    int unlocked = pthread_mutex_unlock(&mutex);
-    usleep(400000);
+    await_move();
+    for (int i = 0; i < 4; i++)
+        CALL(pthread_mutex_unlock(&mutexes[i]));
     pthread_rwlock_unlock(&rwlock);
-    pthread_barrier_wait(&barrier);
-    printf("%d %d\n", unlocked, pthread_rwlock_trywrlock(&rwlock));
+    CALL(pthread_rwlock_trywrlock(&rwlock));
+    CALL(data[2] + data[6]);
 }
 
 PROBE(THREADS__holding_locks) { move_with_thread(locking_thread); }

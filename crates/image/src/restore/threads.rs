@@ -4,6 +4,7 @@ use afield_plain::Plain;
 
 use crate::arch::{Call, Registers};
 use crate::error::{Error, Refusal, Step};
+use crate::ids::transfer_lock;
 use crate::image::{Signal, Thread, ThreadId};
 use crate::injector::{Caller, succeeded};
 use crate::restore::Restore;
@@ -161,6 +162,9 @@ impl Restore {
         let child = self.injector.clone(&self.caller, "making a thread", call)?;
         let inner = procfs::status(child)?.inner_id;
         self.write(clear_tid, &inner.to_ne_bytes(), "correcting a thread's id")?;
+        for (&address, _) in self.image.lock_owners.iter().filter(|(_, owner)| **owner == id) {
+            transfer_lock(self.leader.outer, address, id, inner).step("correcting a lock's owner")?;
+        }
         self.image.threads[index].id = inner;
         for timer in &mut self.image.timers {
             timer.rename_thread(id as i32, inner as i32);

@@ -158,14 +158,20 @@ impl Homecoming<'_> {
 
     /// Has the deputy open everything, and a child of it try the restore.
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
-        self.refuse_ids(guest)?;
+        let keeps_ids = self.check_ids(guest)?;
         let trial = self.ask(ToDeputy::Return(Box::new(guest.luggage.clone())))?;
         guest.image.credentials = Some(trial.credentials.clone());
-        Ok(trial.run(&guest.image, &guest.parts())?)
+        trial.run(&guest.image, &guest.parts())?;
+        if !keeps_ids {
+            guest.image.lock_owners = guest
+                .image
+                .find_lock_owners(guest.precopy.iter().chain(&guest.pieces));
+        }
+        Ok(())
     }
 
-    /// Threads that cannot have their ids are a reason to stay as long as there is a guest.
-    fn refuse_ids(&self, guest: &Guest) -> Result<(), Refusal> {
+    /// Whether all threads can keep their ids. An error if they cannot, and the ids cannot be corrected either.
+    fn check_ids(&self, guest: &Guest) -> Result<bool, Refusal> {
         let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
         let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;
         let chooses = rights.sets()[0] & CHOOSES_IDS != 0;
@@ -173,15 +179,10 @@ impl Homecoming<'_> {
         let most: u32 = most.trim().parse().unwrap_or_default();
         let is_free = |id: u32| id < most && !Path::new(&format!("/proc/{id}")).exists();
         if chooses && others.iter().all(|thread| is_free(thread.id)) {
-            return Ok(());
-        }
-        if let Some(id) = guest.image.lock_holder(guest.precopy.iter().chain(&guest.pieces)) {
-            let why =
-                format!("thread {id} holds a lock that records its id, and would get another id at home");
-            return Err(Refusal::temporary(why));
+            return Ok(true);
         }
         match afield_image::notes_ids(&guest.image, guest.precopy.iter().chain(&guest.pieces)) {
-            true => Ok(()),
+            true => Ok(false),
             false => Err(afield_image::Refusal::ThreadIds.to_string().into()),
         }
     }
