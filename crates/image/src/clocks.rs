@@ -18,7 +18,7 @@ const NAMES: [&str; 2] = ["monotonic", "boottime"];
 pub struct Clocks(pub [i64; 2]);
 
 impl Clocks {
-    /// Largest difference between two machines that is attributed to the delay of a message.
+    /// Maximum difference between two machines that is attributed to the delay of a message.
     pub const TOLERANCE: Duration = Duration::from_secs(3);
 
     /// Reads the clocks of the calling process.

@@ -1,6 +1,6 @@
 //! Which shared file mappings bind a program of a spread job to home.
 
-/// What a guest is about to map. Replaces the address in the `mmap` call that the node sends home.
+/// The kind of object that a guest is about to map. Replaces the address in the `mmap` call that the node sends home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
     /// A POSIX semaphore or shared memory object.

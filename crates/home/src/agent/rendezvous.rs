@@ -56,7 +56,7 @@ impl Session {
         let Some(agent) = agent.filter(|_| !lock(&deputy.status).stays) else {
             return refuse(self);
         };
-        // What a preloaded library does says nothing about the program's next run.
+        // Calls of a preloaded library say nothing about the program's next run.
         if proc::variable(deputy.job, "LD_PRELOAD").is_none() {
             supervisor.tell_shares(deputy.job);
         }

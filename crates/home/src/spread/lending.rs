@@ -13,7 +13,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use crate::channel::{self, ChannelError, Incoming, Received};
 use crate::runtime::RuntimeDir;
 
-/// Most supervisors that wait for one keeper, and most keepers that one supervisor asks.
+/// Maximum number of supervisors that wait for one keeper, and of keepers that one supervisor asks.
 const PEERS_MAX: usize = 128;
 
 /// The start of the socket names of all keepers that belong to one agent.
