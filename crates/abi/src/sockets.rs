@@ -1,9 +1,9 @@
 //! Sockets: the kernel's structures for messages, and which options cannot be passed on as bytes.
 
-use afield_plain::Plain;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// `struct iovec`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Piece {
     /// Address.
@@ -11,10 +11,9 @@ pub struct Piece {
     /// Bytes.
     pub length: u64,
 }
-afield_plain::plain! { Piece { base, length } }
 
 /// `struct msghdr` as the kernel has it for 64-bit programs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Message {
     /// Address of the socket address; 0 for none.
@@ -36,12 +35,9 @@ pub struct Message {
     /// Not looked at.
     pub padding: u32,
 }
-afield_plain::plain! { Message {
-    name, name_length, name_padding, pieces, piece_count, control, control_length, flags, padding
-} }
 
 /// `struct mmsghdr`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CountedMessage {
     /// The message.
@@ -51,10 +47,9 @@ pub struct CountedMessage {
     /// Not looked at.
     pub padding: u32,
 }
-afield_plain::plain! { CountedMessage { message, count, padding } }
 
 /// `struct cmsghdr`: head of one piece of ancillary data. The next begins at a multiple of eight.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct ControlHead {
     /// Bytes, this head included.
@@ -64,7 +59,6 @@ pub struct ControlHead {
     /// `SCM_*` or what the level has.
     pub kind: i32,
 }
-afield_plain::plain! { ControlHead { length, level, kind } }
 
 /// Bytes of a [`ControlHead`].
 pub const CONTROL_HEAD_BYTES: usize = size_of::<ControlHead>();

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::notify::{Door, Verdict, later};
 use super::paths::socket_name;

@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_link::wire::NODE_HANDLE;
-use afield_plain::{Plain, bytes_of_all, bytes_of_all_mut};
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::fs::connections::{self, ConnectionSet};
 use crate::fs::home::NAMED_FROM;
@@ -24,7 +24,7 @@ use crate::sys::seccomp::Listener;
 use crate::sys::{errno, seccomp, sockets};
 
 /// What init is asked to do, as bytes on a channel between session and init, which are the same program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Wish {
     /// One of the constants below.
@@ -42,7 +42,6 @@ struct Wish {
     /// 1: the call returns the descriptor's number.
     answers: u32,
 }
-afield_plain::plain! { Wish { what, listener, notification, handle, offset, flags, answers } }
 
 /// Answered by a number, or a negated errno, of four bytes.
 const INSTALL: u32 = 1;
@@ -78,7 +77,7 @@ const DIAGNOSE: u32 = 11;
 const NAME: u32 = 12;
 
 /// A descriptor of a process that waits in a notified call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Target {
     /// The waiting call.
@@ -92,7 +91,6 @@ pub struct Target {
     /// Zero.
     pub padding: u32,
 }
-afield_plain::plain! { Target { notification, listener, number, cloexec, padding } }
 
 /// Open flags that matter to a guest.
 const KEPT: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK | libc::O_CLOEXEC) as u32;
@@ -336,7 +334,7 @@ impl Installer {
             answers: targets.len() as u32,
             ..Wish::default()
         };
-        self.ask_with(wish, bytes_of_all(targets))
+        self.ask_with(wish, targets.as_bytes())
             .map(|count| count as usize)
     }
 
@@ -463,7 +461,7 @@ impl Helper {
             }
             (REPLACE, _) => {
                 let mut targets = vec![Target::default(); wish.answers as usize];
-                self.channel.read_exact(bytes_of_all_mut(&mut targets))?;
+                self.channel.read_exact(targets.as_mut_bytes())?;
                 let (answer, file) = match open_object(&wish, hidden) {
                     Ok(file) => (self.replace(&targets, &file), Some(file)),
                     Err(error) => (-errno(&error), None),

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use afield_abi::state::process as rows;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::arch::{self, Call, ExtendedState, Registers};
 use crate::credentials::Ids;

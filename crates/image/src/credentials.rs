@@ -4,9 +4,9 @@
 //! parent-death signal. Groups, the bounding set, the other securebits and `no_new_privs` survive it.
 
 use afield_abi::state::process as rows;
-use afield_plain::Plain;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes;
 
 use crate::arch::Call;
 use crate::error::{Error, Refusal, Step};

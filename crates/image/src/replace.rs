@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use crate::arch::Call;
 use crate::credentials::Credentials;

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::fs;
 
 use afield_abi::syscalls::ends_when_stopped;
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use crate::arch::{self, Registers};
 use crate::image::Wait;

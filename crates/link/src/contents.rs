@@ -10,7 +10,8 @@
 //! | 8 | form | 0: nothing follows the path; 1: a hash for each piece; 2: the contents, at most [`WHOLE_BYTES_MAX`] |
 //! | 9..11 | path | bytes of the path that follows, where the node's own system may have the same file; 0: it cannot |
 
-use afield_plain::{Plain, U16, U64};
+use zerocopy::little_endian::{U16, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
@@ -61,14 +62,13 @@ pub struct Contents<'a> {
     pub told: Told<'a>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     size: U64,
     form: u8,
     path: U16,
 }
-afield_plain::plain! { Head { size, form, path } }
 
 /// Appends what is said to a reply.
 pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
@@ -110,7 +110,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
     let told = match head.form {
         0 if rest.is_empty() => Told::Nothing,
         1 => {
-            let hashes = Hash::all_from_bytes(rest).map_err(|_| malformed())?;
+            let hashes = <[Hash]>::ref_from_bytes(rest).map_err(|_| malformed())?;
             if hashes.len() as u64 != piece_count(size) {
                 return Err(malformed());
             }

@@ -7,8 +7,9 @@
 //! | 5..8 | reserved | zero |
 //! | 8..16 | `id` | pairs a request with its reply; meaning depends on the kind |
 
-use afield_plain::{Plain, U32, U64};
 use thiserror::Error;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 /// Largest payload of one frame: a 1 MiB file-system request with its headers, and an `execve` with the largest
 /// argument list that Linux takes by default.
@@ -21,7 +22,7 @@ pub const HEADER_BYTES: usize = size_of::<Header>();
 pub const FILE_ID: u64 = 1 << 63;
 
 /// A frame's header as it is on the wire.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Header {
     length: U32,
@@ -29,7 +30,6 @@ pub struct Header {
     reserved: [u8; 3],
     id: U64,
 }
-afield_plain::plain! { Header { length, kind, reserved, id } }
 
 /// What a frame is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -133,7 +133,7 @@ pub fn encode_head(kind: Kind, id: u64, length: usize) -> Result<[u8; HEADER_BYT
 
 /// Checks a header that came from the peer.
 pub fn decode_head(bytes: &[u8; HEADER_BYTES]) -> Result<Head, FrameError> {
-    let mut header = Header::zero();
+    let mut header = Header::new_zeroed();
     header.as_mut_bytes().copy_from_slice(bytes);
     let length = header.length.get() as usize;
     if length > PAYLOAD_BYTES_MAX {

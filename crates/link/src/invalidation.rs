@@ -5,7 +5,8 @@
 //! attributes as FUSE has them. Nodes are those of FUSE's replies, as the session's home numbers them.
 
 use afield_abi::fuse::Attributes;
-use afield_plain::{Plain, U16, U64};
+use zerocopy::little_endian::{U16, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
@@ -69,13 +70,12 @@ const NOW: u8 = 4;
 /// Tag of [`News::facts`].
 const FACTS: u8 = 5;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     tag: u8,
     node: U64,
 }
-afield_plain::plain! { Head { tag, node } }
 
 /// Appends a change to a payload.
 ///

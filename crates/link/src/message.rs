@@ -4,7 +4,8 @@
 //! Ancillary data is passed on as the kernel has it, except that a descriptor in it (`SCM_RIGHTS`) is an index into the list of
 //! home objects that goes along.
 
-use afield_plain::{I64, Plain, U32, U64};
+use zerocopy::little_endian::{I64, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, WireError};
 
@@ -137,24 +138,22 @@ pub struct Incoming<'a> {
     pub count: u32,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct SendHead {
     messages: U32,
     objects: U32,
 }
-afield_plain::plain! { SendHead { messages, objects } }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Lengths {
     name: U32,
     control: U32,
     data: U32,
 }
-afield_plain::plain! { Lengths { name, control, data } }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct WantedHead {
     messages: U32,
@@ -164,9 +163,8 @@ struct WantedHead {
     seconds: I64,
     nanoseconds: I64,
 }
-afield_plain::plain! { WantedHead { messages, handles, flags, seconds, nanoseconds } }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct ObjectHead {
     handle: U64,
@@ -180,9 +178,8 @@ struct ObjectHead {
     /// Bytes of the path that follows.
     path: U32,
 }
-afield_plain::plain! { ObjectHead { handle, flags, kind, offset, size, device, inode, path } }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct PassedHead {
     /// 0: a handle, 1: a file, 2: a promise.
@@ -194,9 +191,8 @@ struct PassedHead {
     /// Bytes of the path that follows.
     path: U32,
 }
-afield_plain::plain! { PassedHead { kind, number, offset, flags, path } }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct IncomingHead {
     name_length: U32,
@@ -204,7 +200,6 @@ struct IncomingHead {
     count: U32,
     lengths: Lengths,
 }
-afield_plain::plain! { IncomingHead { name_length, flags, count, lengths } }
 
 /// Encodes messages to be sent, with what goes along.
 pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[Passed]) -> Vec<u8> {

@@ -14,7 +14,7 @@
 //! | 24.. | attributes | as FUSE has them |
 
 use afield_abi::fuse::Attributes;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
@@ -37,7 +37,7 @@ pub const BORN: u32 = 8;
 pub const WRITABLE: u32 = 16;
 
 /// What is left of one node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct After {
     /// Home's number of it.
@@ -51,7 +51,6 @@ pub struct After {
     /// What it is now.
     pub attributes: Attributes,
 }
-afield_plain::plain! { After { node, flags, birth_nanoseconds, birth, attributes } }
 
 /// The records, of all of `bytes`.
 ///

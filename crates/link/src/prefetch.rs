@@ -13,7 +13,8 @@
 //! | 17..19 | name | bytes of the name that follows |
 //! | 19..23 | body | bytes of the reply's body that follow |
 
-use afield_plain::{Plain, U16, U32, U64};
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
@@ -106,7 +107,7 @@ pub enum Item<'a> {
     },
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     tag: u8,
@@ -116,7 +117,6 @@ struct Head {
     name: U16,
     body: U32,
 }
-afield_plain::plain! { Head { tag, node, number, errno, name, body } }
 
 const TAG_NAME: u8 = 0;
 const TAG_LINK: u8 = 1;

@@ -1,7 +1,8 @@
 //! Objects of a node's own that become home's, because a guest passes one to a process at home that is no guest.
 
-use afield_plain::{U32, U64};
 use serde::{Deserialize, Serialize};
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::frame::PAYLOAD_BYTES_MAX;
 use crate::wire::{WireError, split};
@@ -44,7 +45,7 @@ impl Kind {
 }
 
 /// Head of the data of a [`HandleOp::Make`](crate::wire::HandleOp::Make).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Making {
     /// A [`Kind`].
@@ -58,7 +59,6 @@ pub struct Making {
     /// See [`Kind`].
     pub value: U64,
 }
-afield_plain::plain! { Making { kind, flags, padding, ends, value } }
 
 /// The ends of a [`Kind::Pair`], in the order of [`Making::ends`].
 pub type Pair = [PairEnd; 2];

@@ -5,7 +5,8 @@
 //! something about the stream, and until the next record.
 
 use afield_abi::syscalls::nr;
-use afield_plain::{Plain, U32, U64};
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, HandleOp, WireError};
 
@@ -27,7 +28,7 @@ pub const MORE: u32 = 2;
 pub const UNKNOWN: u32 = 4;
 
 /// Head of a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Head {
     /// Which stream.
@@ -43,7 +44,6 @@ pub struct Head {
     /// Bytes that follow: those behind what the node has been told of already.
     pub length: U32,
 }
-afield_plain::plain! { Head { handle, after, limit, ready, flags, length } }
 
 /// Home's kernel has told that something has happened: who polls it is to look.
 pub const EVENT: u32 = 8;

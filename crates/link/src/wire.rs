@@ -5,10 +5,11 @@
 //! frame, counts against the bounds named here.
 
 use afield_abi::arch::native::cpu::Cpu;
-use afield_plain::{I64, Plain, U32, U64};
 use afield_rpc::Offer;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use zerocopy::little_endian::{I64, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Most descriptors a job may bring along.
 pub const DESCRIPTORS_MAX: usize = 4096;
@@ -329,7 +330,7 @@ pub fn plain_error(errno: i32) -> String {
 
 /// Head of a forwarded system call (frame kind `Call`), followed by `buffers` times a [`BufferHeader`], each of direction
 /// in or in-out followed by its bytes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CallHeader {
     /// Home pid of the calling process.
@@ -346,14 +347,13 @@ pub struct CallHeader {
     /// [`NODE_HANDLE`]); otherwise 0.
     pub result: U64,
 }
-afield_plain::plain! { CallHeader { pid, tid, number, buffers, arguments, result } }
 
 /// Bit of the handles that the node gives: those of descriptors that guests open. The node sees to it that each is given
 /// once in a session.
 pub const NODE_HANDLE: u64 = 1 << 59;
 
 /// One memory argument of a forwarded call.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct BufferHeader {
     /// Which argument it is, 0 to 5.
@@ -365,17 +365,15 @@ pub struct BufferHeader {
     /// Length in bytes.
     pub length: U32,
 }
-afield_plain::plain! { BufferHeader { argument, direction, reserved, length } }
 
 /// Head of a call's reply, followed by the bytes of all out and in-out buffers in the order of the call. On an error
 /// (`result` negative) no buffers follow.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CallReply {
     /// What the call returned: a value, or a negated errno.
     pub result: I64,
 }
-afield_plain::plain! { CallReply { result } }
 
 /// Operations on a home object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -490,7 +488,7 @@ impl HandleOp {
 }
 
 /// Head of an operation on a home object (frame kind `Handle`), followed by its data.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleHeader {
     /// Home pid of the calling process.
@@ -513,9 +511,6 @@ pub struct HandleHeader {
     /// Bytes there.
     pub area_length: U32,
 }
-afield_plain::plain! { HandleHeader {
-    pid, op, handle, offset, argument, size, flags, area_place, area_length
-} }
 
 /// In [`HandleHeader::flags`], above all flags of open files, for operations on terminals: what home's kernel has to know of
 /// the caller's signals, to judge whether it may use its terminal from the background.
@@ -531,7 +526,7 @@ pub mod deaf {
 pub const RESTART: i32 = 512;
 
 /// Head of the reply, followed by data.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleReply {
     /// A value, or a negated errno.
@@ -543,10 +538,9 @@ pub struct HandleReply {
     /// When the deputy looked at the readiness: the number of its look, which wraps. News and replies may cross.
     pub look: U32,
 }
-afield_plain::plain! { HandleReply { result, ready, notes, look } }
 
 /// A guest has read a message that did not pass home.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct PassedMessage {
     /// The end of a circuit from which it was read.
@@ -554,7 +548,6 @@ pub struct PassedMessage {
     /// Its length.
     pub bytes: U32,
 }
-afield_plain::plain! { PassedMessage { end, bytes } }
 
 /// What a [`HandleReply`] says besides its result.
 pub mod note {
@@ -577,7 +570,7 @@ pub mod note {
 /// Splits a fixed header from a payload.
 pub fn split<'a, T>(payload: &'a [u8], what: &'static str) -> Result<(&'a T, &'a [u8]), WireError>
 where
-    T: Plain,
+    T: FromBytes + KnownLayout + Immutable,
 {
     // It may lie anywhere.
     const { assert!(align_of::<T>() == 1) };

@@ -12,8 +12,8 @@ use afield_link::invalidation::{self, Change, FOREVER_SECONDS};
 use afield_link::prefetch;
 use afield_link::stream::{LinkError, Reader, Writer};
 use afield_link::wire::{self, Hello, Spawn};
-use afield_plain::Plain;
 use afield_rpc::endpoint::Endpoint;
+use zerocopy::{FromBytes, IntoBytes};
 
 use common::{answer, hello, session_in_this_process, spawn, start, welcome};
 

@@ -15,8 +15,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_plain::Plain;
 use tracing::{debug, warn};
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::descriptors::RED_ZONE_BYTES;
 use super::{Early, Order, Resume, Thread, Tracer, Watch, Within, descriptors, limits, resume};

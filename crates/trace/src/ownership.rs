@@ -2,8 +2,8 @@
 //! by another user or by `capset`, its thread here loses it as well.
 
 use afield_image::{Call, Caller, Injector};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::Tracer;
 use super::descriptors::RED_ZONE_BYTES;

@@ -2,7 +2,7 @@
 //! target becomes the guest.
 
 use afield_image::{Image, Restore, ThreadId, Tracking};
-use afield_plain::{Plain, bytes_of_all};
+use zerocopy::IntoBytes;
 
 use super::Tracer;
 use crate::sys::memory;
@@ -85,10 +85,10 @@ fn receive(restore: &mut Restore, leader: i32, renewal: &Renewal) -> Result<(), 
         let kind = [libc::SOL_SOCKET as u32, libc::SCM_RIGHTS as u32];
         let numbers: Vec<u32> = kind.into_iter().chain(first..end).collect();
         let length = (size_of::<u64>() + size_of_val(numbers.as_slice())) as u64;
-        let expected = [length.as_bytes(), bytes_of_all(&numbers)].concat();
+        let expected = [length.as_bytes(), numbers.as_bytes()].concat();
         let room = length.next_multiple_of(8);
         let message = [0, 0, vector, 1, control, room, 0, byte, 1, 0u64];
-        memory::write(leader, place, bytes_of_all(&message)).map_err(failed)?;
+        memory::write(leader, place, message.as_bytes()).map_err(failed)?;
         let arguments = [renewal.channel.into(), place, libc::MSG_DONTWAIT as u64, 0, 0, 0];
         let received = restore.call(libc::SYS_recvmsg as u64, arguments);
         let received = received.map_err(|error| error.to_string())?;

@@ -14,7 +14,7 @@ use afield_link::wire::{self, Buffer, CallHeader, HandleHeader, Hello, MountPoin
 use afield_link::{message, preamble, promotion};
 use afield_node::admission;
 use afield_node::journal::Entry;
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 fn hello() -> Hello {
     Hello {

@@ -1,5 +1,7 @@
 //! The records of requests, replies and notifications, as `struct fuse_*` in `linux/fuse.h` has them.
 
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
 /// Defines records and holds each to its size in the kernel.
 macro_rules! records {
     ($($(#[$meta:meta])* $name:ident, $bytes:literal {
@@ -7,12 +9,11 @@ macro_rules! records {
     })*) => {
         $(
             $(#[$meta])*
-            #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+            #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
             #[repr(C)]
             pub struct $name {
                 $($(#[$field_meta])* pub $field: $type,)*
             }
-            afield_plain::plain!($name { $($field),* });
             const _: () = assert!(size_of::<$name>() == $bytes);
         )*
     };

@@ -9,7 +9,7 @@ use afield_abi::fuse::{
     Attributes, AttributesReply, InitReply, Opcode, READ_BUFFER_BYTES_MIN, ROOT_NODE, ReplyHeader,
     RequestHeader, VERSION_MAJOR, VERSION_MINOR,
 };
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::{check, namespaces};
 

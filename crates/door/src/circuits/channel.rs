@@ -15,10 +15,11 @@ use afield_link::byte_stream::ByteStream as _;
 use afield_link::packets::send_all;
 use afield_link::secure::{self, Fingerprint, Identity, SecureStream, Secured};
 use afield_mount::session::start;
-use afield_plain::{Plain, U32, U64};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 use tracing::debug;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use super::marks::Marks;
 use super::requests::BODY_BYTES_MAX;
@@ -53,7 +54,7 @@ pub(super) struct Channel {
 }
 
 /// Ahead of each message.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     /// The end of a circuit that it is for; 0: the sending node is ready.
@@ -63,7 +64,6 @@ struct Head {
     done: U64,
     length: U32,
 }
-afield_plain::plain! { Head { end, mark, number, done, length } }
 
 /// A message of the other node.
 #[derive(Debug)]
@@ -127,7 +127,7 @@ impl Channel {
     }
 
     fn read(&self) -> io::Result<Said> {
-        let mut head = Head::zero();
+        let mut head = Head::new_zeroed();
         self.fill(head.as_mut_bytes())?;
         let length = head.length.get() as usize;
         if length > BODY_BYTES_MAX {

@@ -34,8 +34,8 @@ use afield_link::control::MailSocket;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::secure::Fingerprint;
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleReply};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use self::channel::{Channel, Presence, Said, Way};
 pub use self::channel::{listen, reach};

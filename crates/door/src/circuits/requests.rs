@@ -7,7 +7,7 @@ use afield_coordination::circuits::Role;
 use afield_link::frame::Kind;
 use afield_link::message::{self, Incoming, Room};
 use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, note};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 /// Longest message that does not pass home.
 pub(super) const BODY_BYTES_MAX: usize = 192 << 10;

@@ -12,7 +12,7 @@ use afield_link::frame::Kind;
 use afield_link::piggyback::{News, Piggyback};
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::PassedMessage;
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 /// Longest time until home hears of a message that was read.
 const UNTOLD_TIME_MAX: Duration = Duration::from_millis(100);

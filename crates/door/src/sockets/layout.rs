@@ -2,7 +2,7 @@
 
 use afield_abi::sockets::{CountedMessage, Message, Piece};
 use afield_link::message::MESSAGES_MAX;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::leases::Lease;
 use crate::sys::{errno, memory};
@@ -19,8 +19,8 @@ pub(super) struct Layout {
     pub(super) header: Option<u64>,
 }
 
-pub(super) fn read_struct<T: Plain>(tid: i32, address: u64) -> Result<T, i32> {
-    let mut value = T::zero();
+pub(super) fn read_struct<T: FromBytes + IntoBytes>(tid: i32, address: u64) -> Result<T, i32> {
+    let mut value = T::new_zeroed();
     memory::read(tid, address, value.as_mut_bytes()).map_err(|error| errno(&error))?;
     Ok(value)
 }

@@ -19,6 +19,7 @@ use std::sync::Mutex;
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX, OptionValue};
 use afield_abi::syscalls::{self, Restart, nr};
 use afield_link::wire::HandleOp;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};
 use super::calls::settle;
@@ -81,14 +82,13 @@ impl Door {
             return self.peer_process(notification, (tid, pid), handle).map(Some);
         }
         /// `struct sock_fprog`.
-        #[derive(Clone, Copy)]
+        #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
         #[repr(C)]
         struct Program {
             length: u16,
             padding: [u16; 3],
             address: u64,
         }
-        afield_plain::plain! { Program { length, padding, address } }
         if arguments[4] as i32 != size_of::<Program>() as i32 {
             return Err(libc::EINVAL);
         }

@@ -9,8 +9,8 @@ use afield_abi::syscalls::{Restart, nr};
 use afield_link::frame::Kind;
 use afield_link::message::{self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, Passed};
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::layout::{Layout, read_bytes, read_vector, write_bytes};
 use super::promotion::{self, Moved, Private, Refusal};

@@ -1,6 +1,6 @@
 //! The kernel's events taken apart.
 
-use afield_plain::Plain;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::sys::HANDLE_BYTES_MAX;
 
@@ -40,7 +40,7 @@ pub struct Event {
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub struct Malformed;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     length: u32,
@@ -51,25 +51,22 @@ struct Head {
     descriptor: i32,
     pid: i32,
 }
-afield_plain::plain! { Head { length, version, reserved, head_length, mask, descriptor, pid } }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct RecordHead {
     kind: u8,
     padding: u8,
     length: [u8; 2],
 }
-afield_plain::plain! { RecordHead { kind, padding, length } }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct HandleHead {
     file_system: [u8; 8],
     bytes: [u8; 4],
     kind: [u8; 4],
 }
-afield_plain::plain! { HandleHead { file_system, bytes, kind } }
 
 const FAN_EVENT_INFO_TYPE_FID: u8 = 1;
 const FAN_EVENT_INFO_TYPE_DFID_NAME: u8 = 2;

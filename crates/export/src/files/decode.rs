@@ -3,8 +3,8 @@
 use std::ffi::CStr;
 
 use afield_abi::fuse::{NAME_BYTES_MAX, ReplyHeader, RequestHeader};
-use afield_plain::Plain;
 use rustix::io::Errno;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::Result;
 
@@ -37,7 +37,7 @@ impl<'a> Request<'a> {
     }
 
     /// The next record.
-    pub fn record<T: Plain>(&mut self) -> Result<T> {
+    pub fn record<T: FromBytes>(&mut self) -> Result<T> {
         let (record, rest) = T::read_from_prefix(self.body).map_err(|_| Errno::INVAL)?;
         self.body = rest;
         Ok(record)
@@ -106,7 +106,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Appends a record.
-    pub fn record<T: Plain>(&mut self, record: &T) {
+    pub fn record<T: IntoBytes + Immutable>(&mut self, record: &T) {
         self.buffer.extend_from_slice(record.as_bytes());
     }
 

@@ -9,9 +9,9 @@ use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{FileLock, LOCK_BEHIND, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
-use afield_plain::Plain;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
+use zerocopy::IntoBytes;
 
 use super::decode::{Reply, Request};
 use super::open::Open;

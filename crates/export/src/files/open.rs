@@ -13,9 +13,9 @@ use afield_abi::fuse::{
     LockRequest, OPEN_FOR_EXECUTION, OPEN_PROMISED, Opcode, OpenReply, OpenRequest, ReleaseRequest,
     ReplyHeader, SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag, write_flag,
 };
-use afield_plain::Plain;
 use rustix::fs::{Access, AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
+use zerocopy::FromBytes;
 
 use super::credentials::apply_umask;
 use super::decode::{Reply, Request};

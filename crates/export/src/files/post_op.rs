@@ -8,9 +8,9 @@ use afield_abi::fuse::{
     Rename2Request, RenameRequest, ReplyHeader,
 };
 use afield_link::post_op::{After, BORN, EMPTY, NAMES, PLAIN, WRITABLE};
-use afield_plain::Plain;
 use rustix::fs::{Dir, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::decode::Request;
 use super::nodes::{Identity, stat_name};

@@ -3,11 +3,13 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
 /// Longest wait for threads that have ended.
 const LEAVING_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// `struct clone_args` of clone3(2), version 2 (88 bytes).
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CloneArguments {
     /// `CLONE_*`.
@@ -33,9 +35,6 @@ pub struct CloneArguments {
     /// Target cgroup.
     pub cgroup: u64,
 }
-afield_plain::plain! { CloneArguments {
-    flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls, set_tid, set_tid_size, cgroup
-} }
 
 /// Bytes of [`CloneArguments`].
 pub const CLONE_ARGUMENTS_BYTES: usize = size_of::<CloneArguments>();

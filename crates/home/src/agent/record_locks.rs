@@ -11,7 +11,7 @@ use afield_abi::fuse::ReplyHeader;
 use afield_link::frame::Kind;
 use afield_link::piggyback::Answer;
 
-use afield_plain::Plain;
+use zerocopy::FromBytes;
 
 use super::deputies::DeputyEntry;
 use super::lock;

@@ -12,9 +12,9 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::message::{self, Passed};
 use afield_link::turns::Next;
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, PassedMessage, Usage, WireError};
-use afield_plain::Plain;
 use rustix::process::Pid;
 use tracing::debug;
+use zerocopy::FromBytes;
 
 use super::coordination::{CircuitEvent, CircuitMessage};
 use super::deputies::DeputyEntry;
@@ -135,7 +135,7 @@ impl Session {
 
     /// Guests have read messages that did not pass here.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
-        let messages = PassedMessage::all_from_bytes(payload);
+        let messages = <[PassedMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
             self.journal.pass(CircuitMessage {
                 session: self.number,

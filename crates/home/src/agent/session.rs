@@ -26,10 +26,10 @@ use afield_link::stream::{LinkError, Writer};
 use afield_link::sys::Area;
 use afield_link::turns::Turns;
 use afield_link::wire::{CallReply, DESCRIPTORS_MAX, HandleReply, Inherited, Welcome, plain_error};
-use afield_plain::Plain;
 use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
 use afield_rpc::{BindError, CallError, DispatchError};
 use thiserror::Error;
+use zerocopy::IntoBytes;
 
 use self::deputy_table::{DeputyTable, LockedDeputies};
 use self::end::{EndReason, EndState};

@@ -16,8 +16,8 @@ use afield_abi::fuse::{
 };
 use afield_abi::syscalls;
 use afield_link::wire::HandleOp;
-use afield_plain::Plain;
 use serde::{Deserialize, Serialize};
+use zerocopy::FromBytes;
 
 use afield_export::files::FileService;
 

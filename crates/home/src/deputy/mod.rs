@@ -50,8 +50,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use afield_link::frame::Kind;
 use afield_link::wire::{CallReply, HandleReply};
-use afield_plain::Plain;
 use rustix::event::{EventfdFlags, eventfd};
+use zerocopy::IntoBytes;
 
 pub use handles::Handles;
 pub use lead::Lead;

@@ -7,10 +7,10 @@ use afield_abi::fuse::{LOCK_FLOCK, LockRequest, SetAttributesRequest, set_flag};
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::sys::{Area, Data, Room};
 use afield_link::wire::{self, HandleHeader, HandleOp, WireError, note};
-use afield_plain::Plain;
 use rustix::event::{PollFlags, Timespec};
 use rustix::fs::{Gid, Mode, OFlags, SeekFrom, Timestamps, UTIME_NOW, UTIME_OMIT, Uid};
 use rustix::io::Errno;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::handles::{Handle, Sort, is_socket};
 use super::readiness::{Known, ready_for};

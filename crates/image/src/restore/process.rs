@@ -1,6 +1,6 @@
 //! What belongs to the process as a whole.
 
-use afield_plain::{Plain, bytes_of_all};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::arch::Call;
 use crate::error::{Error, Step};
@@ -10,7 +10,7 @@ use crate::procfs;
 use crate::restore::Restore;
 
 /// `struct prctl_mm_map`
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct MemoryMap {
     addresses: [u64; 11],
@@ -18,7 +18,6 @@ struct MemoryMap {
     auxiliary_bytes: u32,
     executable: i32,
 }
-afield_plain::plain! { MemoryMap { addresses, auxiliary, auxiliary_bytes, executable } }
 
 /// `PR_TIMER_CREATE_RESTORE_IDS`, since Linux 6.16.
 const TIMER_IDS: u64 = 77;
@@ -110,7 +109,7 @@ impl Restore {
         if dispositions.iter().any(ignores_traps) {
             self.injector.avoid_traps();
         }
-        self.write(place, bytes_of_all(&actions), "signal handlers")?;
+        self.write(place, actions.as_bytes(), "signal handlers")?;
         for result in self.injector.run(&self.caller, &calls)? {
             succeeded(result).step("signal handlers")?;
         }

@@ -1,6 +1,6 @@
 //! Threads, and what belongs to each.
 
-use afield_plain::Plain;
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use crate::arch::{Call, Registers};
 use crate::error::{Error, Refusal, Step};
@@ -13,7 +13,7 @@ use crate::waits::{self, CONTINUED};
 use crate::{procfs, settings};
 
 /// `struct clone_args` of clone3(2), version 1 (80 bytes).
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct CloneArguments {
     flags: u64,
@@ -27,9 +27,6 @@ struct CloneArguments {
     set_tid: u64,
     set_tid_size: u64,
 }
-afield_plain::plain! { CloneArguments {
-    flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls, set_tid, set_tid_size
-} }
 
 const THREAD_FLAGS: i32 = libc::CLONE_VM
     | libc::CLONE_FS
@@ -262,7 +259,7 @@ impl Restore {
         let place = self.layout.data();
         let clock = Call::new(libc::SYS_clock_gettime, [libc::CLOCK_MONOTONIC as u64, place]);
         self.injector.must(caller, "the time", clock)?;
-        let mut now = <[u64; 2]>::zero();
+        let mut now = <[u64; 2]>::new_zeroed();
         memory::read(caller.tid, place, now.as_mut_bytes()).step("the time")?;
         let now_ns = now[0] * 1_000_000_000 + now[1];
         let (arguments, time) = waits::arguments_for(wait, &thread.registers, now_ns, place);

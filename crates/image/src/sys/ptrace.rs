@@ -2,7 +2,7 @@
 
 use std::io;
 
-use afield_plain::Plain;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::arch::Registers;
 
@@ -184,7 +184,7 @@ pub fn pending(tid: i32, of_process: bool, from: u64) -> io::Result<Vec<[u8; SIG
 }
 
 /// `struct ptrace_rseq_configuration`.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct SequenceArea {
     /// Where the thread has registered its area, or 0.
@@ -196,7 +196,6 @@ pub struct SequenceArea {
     flags: u32,
     padding: u32,
 }
-afield_plain::plain! { SequenceArea { address, size, signature, flags, padding } }
 
 /// Where a thread has registered restartable sequences (rseq), if it has.
 pub fn sequence_area(tid: i32) -> io::Result<Option<SequenceArea>> {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::proof::{Agreed, Begin, Begun, Challenge, Nonce, Proof, Resume, Secret};
 use super::{Limits, ProtocolError};
@@ -164,6 +164,6 @@ impl Greeting {
     }
 }
 
-fn read<T: Plain>(message: &[u8]) -> Result<T, ProtocolError> {
+fn read<T: FromBytes>(message: &[u8]) -> Result<T, ProtocolError> {
     T::read_from_bytes(message).map_err(|_| ProtocolError::FirstWords)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use afield_plain::Plain;
+use zerocopy::FromBytes;
 
 use super::record::{FIRST, HEAD_BYTES, Head, LAST, RecordKind};
 use super::{Limits, ProtocolError};

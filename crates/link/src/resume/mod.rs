@@ -27,8 +27,8 @@ mod tests;
 use std::io::IoSlice;
 use std::time::Duration;
 
-use afield_plain::Plain;
 use thiserror::Error;
+use zerocopy::IntoBytes;
 
 use crate::frame::{self, Frame, FrameError, Kind};
 use inbox::{Heard, Inbox};

@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::kept::Kept;
 use super::record::{FIRST, HEAD_BYTES, Head, LAST};

@@ -10,8 +10,9 @@
 
 use std::time::Duration;
 
-use afield_plain::{Plain, U64};
 use ring::hmac;
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::{Limits, ProtocolError};
 use crate::preamble::SessionId;
@@ -46,7 +47,7 @@ impl Agreed {
 }
 
 /// Home asks for a session.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Begin {
     kind: U64,
@@ -54,10 +55,9 @@ pub struct Begin {
     /// How long the node should wait for home to come back, milliseconds.
     grace_ms: U64,
 }
-afield_plain::plain! { Begin { kind, window, grace_ms } }
 
 /// The node gives one.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Begun {
     kind: U64,
@@ -65,10 +65,9 @@ pub struct Begun {
     session: [u8; 16],
     secret: [u8; 32],
 }
-afield_plain::plain! { Begun { kind, window, session, secret } }
 
 /// Home wants to go on.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Resume {
     kind: U64,
@@ -77,10 +76,9 @@ pub struct Resume {
     window: U64,
     nonce: Nonce,
 }
-afield_plain::plain! { Resume { kind, epoch, received, window, nonce } }
 
 /// The node proves itself, and asks home to.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Challenge {
     kind: U64,
@@ -89,16 +87,14 @@ pub struct Challenge {
     nonce: Nonce,
     proof: [u8; 32],
 }
-afield_plain::plain! { Challenge { kind, received, window, nonce, proof } }
 
 /// Home proves itself.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Proof {
     kind: U64,
     proof: [u8; 32],
 }
-afield_plain::plain! { Proof { kind, proof } }
 
 const BEGIN: u64 = 1;
 const BEGUN: u64 = 2;

@@ -9,7 +9,8 @@
 //! | 8..16 | `number` | of a piece: its number, from 0; else the kind's argument |
 //! | 16..24 | `received` | how many pieces the sender of this record has received, cumulatively |
 
-use afield_plain::{U16, U32, U64};
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::ProtocolError;
 
@@ -41,7 +42,7 @@ pub enum RecordKind {
 }
 
 /// A record's head as it is on the wire.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Head {
     kind: u8,
@@ -51,7 +52,6 @@ pub struct Head {
     number: U64,
     received: U64,
 }
-afield_plain::plain! { Head { kind, flags, length, slot, number, received } }
 
 impl Head {
     /// Of a piece of `length` bytes, at most [`PIECE_BYTES_MAX`].

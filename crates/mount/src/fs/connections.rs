@@ -18,10 +18,10 @@ use afield_abi::fuse::{
 };
 use afield_link::sys::Data;
 use afield_link::wire::FILE_SYSTEMS_MAX;
-use afield_plain::Plain;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::request_buffers::Intake;
 use crate::leases::Lease;

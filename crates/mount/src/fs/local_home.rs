@@ -19,10 +19,10 @@ use afield_abi::fuse::{
     READ_HAND_OVER, ReadRequest, ReplyHeader, RequestHeader, SharedReadReply, shared_read_flag,
 };
 use afield_link::fd_channel::{FdChannel, Given};
-use afield_plain::Plain;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, TRANSFER_BYTES_MAX, lock};
 

@@ -11,8 +11,8 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-use afield_plain::Plain;
 use rustix::fs::{AtFlags, StatxFlags};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::fs::connections::{self, ConnectionSet};
 use crate::sys::clone;
@@ -22,14 +22,13 @@ use crate::sys::process::{close_all_but, exit_now};
 pub const LOOK_PREFIX: &str = "look-";
 
 /// A node that is to be looked at, as bytes on a channel between the session and this process, which are the same program.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Wish {
     node: u64,
     /// Where the kernel knows it.
     connections: u64,
 }
-afield_plain::plain! { Wish { node, connections } }
 
 /// The session's side.
 #[derive(Debug)]

@@ -65,8 +65,8 @@ use afield_link::post_op;
 use afield_link::stream::LinkError;
 use afield_link::sys::Data;
 use afield_link::wire::{self, HandleReply, WireError};
-use afield_plain::Plain;
 use tracing::{debug, warn};
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::descriptors::HIDDEN_DIRECTORY;
 use crate::leases::{Lease, Leases};
@@ -118,7 +118,7 @@ impl Request<'_> {
     ///
     /// # Errors
     /// `EINVAL` if the body is shorter.
-    pub fn record<T: Plain>(&self) -> Result<T, i32> {
+    pub fn record<T: FromBytes>(&self) -> Result<T, i32> {
         T::read_from_prefix(self.body())
             .map(|(record, _)| record)
             .map_err(|_| libc::EINVAL)

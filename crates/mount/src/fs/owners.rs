@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use afield_abi::fuse::{
     Attributes, AttributesReply, DirectoryEntryPlus, EntryReply, Opcode, StatxReply, entry_bytes,
 };
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::lock;
 

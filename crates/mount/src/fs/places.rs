@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{Attributes, AttributesReply, Opcode, OpenReply, ROOT_NODE, RequestHeader};
 use afield_link::wire::{DeviceNumbers, MountPoint};
-use afield_plain::Plain;
 use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes;
 
 use super::connections::connection_of;
 use super::{HIDDEN, INIT, Outcome, Request, data_reply, lock};

@@ -15,8 +15,8 @@ use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::prefetch::{self, Item};
 use afield_link::stream::LinkError;
 use afield_link::wire::WireError;
-use afield_plain::Plain;
 use tracing::warn;
+use zerocopy::FromBytes;
 
 use super::coherent::listing::Listing;
 use super::coherent::opens::Way;

@@ -10,8 +10,8 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest};
-use afield_plain::Plain;
 use rustix::io::Errno;
+use zerocopy::FromBytes;
 
 use super::{OWN, REQUEST_BYTES, TRANSFER_BYTES_MAX};
 use crate::leases::{LENGTH_MAX, LENGTH_MIN, Lease, Leases};
@@ -77,8 +77,8 @@ fn is_write_at_home(head: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use afield_link::sys::Area;
-    use afield_plain::Plain;
     use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, send, socketpair};
+    use zerocopy::IntoBytes;
 
     use super::*;
     use crate::fs::HANDLE;

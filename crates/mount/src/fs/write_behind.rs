@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::{
     RequestHeader, SetAttributesRequest, WRITE_AMPLE, WriteReply, WriteRequest, set_flag, write_flag,
 };
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, lock};
 use crate::leases::Lease;

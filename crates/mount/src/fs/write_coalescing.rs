@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::{RequestHeader, WriteRequest, write_flag};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::stream::{LinkError, Writer};
-use afield_plain::Plain;
+use zerocopy::FromBytes;
 
 use super::lock;
 use super::request_buffers::WRITE_HEAD_BYTES;
@@ -138,7 +138,7 @@ mod tests {
 
     use afield_abi::fuse::Opcode;
     use afield_link::stream::{Reader, Socket, split};
-    use afield_plain::Plain;
+    use zerocopy::IntoBytes;
 
     use super::*;
 

@@ -10,10 +10,10 @@
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use afield_abi::fuse::RequestHeader;
-use afield_plain::Plain;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, ioctl_fionbio, read, retry_on_intr, write};
 use rustix::pipe::{PipeFlags, pipe_with};
+use zerocopy::FromBytes;
 
 use super::{Step, WorldError};
 use crate::fs::{REQUEST_BYTES, error_reply};

@@ -11,7 +11,7 @@ use afield_link::control::HOME_INTERFACE;
 use afield_link::frame::Kind;
 use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Spawn, Welcome};
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 /// Set in the process that is to be the session, to the descriptor of its link.
 const SESSION: &str = "AFIELD_TEST_SESSION";

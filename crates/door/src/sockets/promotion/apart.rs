@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use afield_link::promotion::{self, Kind as Made, Making};
 use afield_link::wire;
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::peers::Peers;
 use super::survey::{EPOLL, socket_in};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use afield_link::promotion::{Kind, Making, Timer, Watched};
 use afield_link::wire::{self, HandleOp};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::memory::{Copied, OnCopied};
 use super::survey::{EPOLL, targets};

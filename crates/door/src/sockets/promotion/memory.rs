@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use afield_link::promotion::{Kind, Making};
 use afield_link::wire::HandleOp;
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::contents::{self, Memory};
 use super::{Refusal, ask};

@@ -56,8 +56,8 @@ use std::time::{Duration, Instant};
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
 use afield_link::promotion::{self, Kind, Making};
 use afield_link::wire::{self, HandleOp};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use self::memory::Copied;
 use self::peers::Peers;

@@ -5,8 +5,8 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use afield_plain::Plain;
 use rustix::net::{RecvFlags, SendFlags};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Refusal;
 use crate::installer::Installer;
@@ -26,7 +26,7 @@ pub(super) struct Facts {
 pub(super) struct Peers(OwnedFd);
 
 /// `struct nlmsghdr`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     length: u32,
@@ -35,10 +35,9 @@ struct Head {
     sequence: u32,
     port: u32,
 }
-afield_plain::plain! { Head { length, kind, flags, sequence, port } }
 
 /// A message with `struct unix_diag_req`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Question {
     head: Head,
@@ -50,12 +49,9 @@ struct Question {
     show: u32,
     cookie: [u32; 2],
 }
-afield_plain::plain! { Question {
-    head, family, protocol, padding, states, inode, show, cookie
-} }
 
 /// A message with `struct unix_diag_msg`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Answer {
     head: Head,
@@ -66,9 +62,6 @@ struct Answer {
     inode: u32,
     cookie: [u32; 2],
 }
-afield_plain::plain! { Answer {
-    head, family, socket_kind, state, padding, inode, cookie
-} }
 
 /// `SOCK_DIAG_BY_FAMILY`.
 const BY_FAMILY: u16 = 20;

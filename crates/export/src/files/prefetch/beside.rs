@@ -22,7 +22,7 @@ use std::time::Instant;
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReplyHeader};
 use afield_link::contents::PIECE_BYTES;
 use afield_link::prefetch::Item;
-use afield_plain::Plain;
+use zerocopy::FromBytes;
 
 use super::round::Round;
 use super::traces::{Ask, Program, What};

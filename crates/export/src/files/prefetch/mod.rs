@@ -48,9 +48,9 @@ use afield_abi::fuse::{
 use afield_link::contents::PIECE_BYTES;
 use afield_link::invalidation::{self, Change};
 use afield_link::prefetch::PIECE_MAX;
-use afield_plain::Plain;
 use rustix::fs::OFlags;
 use tracing::{debug, trace};
+use zerocopy::FromBytes;
 
 use super::decode::Request;
 use super::{FileService, proc_path};

@@ -12,8 +12,8 @@ use afield_abi::fuse::{
 };
 use afield_link::contents::WHOLE_BYTES_MAX;
 use afield_link::prefetch::{self, Item, PIECE_MAX, Question};
-use afield_plain::Plain;
 use rustix::fs::OFlags;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::traces::{Ask, What};
 use super::{Answers, DEPTH_MAX, Generosity, PATH_BYTES_MAX};

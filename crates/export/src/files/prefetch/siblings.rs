@@ -12,9 +12,9 @@ use afield_abi::fuse::{
     AttributesReply, GetAttributesRequest, GetExtendedRequest, Opcode, StatxReply, StatxRequest,
 };
 use afield_link::prefetch::{Item, Question};
-use afield_plain::Plain;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::round::Round;
 use super::{AGAIN, Answers, LATELY_MAX, PAYLOAD_BYTES, lock};

@@ -7,7 +7,7 @@ use afield_abi::fuse::{
     GetExtendedReply, GetExtendedRequest, Opcode, ROOT_NODE, SetAttributesRequest, SetExtendedRequest,
     StatxReply, StatxRequest, set_flag,
 };
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::{Client, record, z};
 use crate::skip::skip;

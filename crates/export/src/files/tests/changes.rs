@@ -8,7 +8,7 @@ use afield_abi::fuse::{
     OpenRequest, ROOT_NODE, Rename2Request, RenameRequest,
 };
 use afield_link::post_op::{After, BORN, EMPTY, NAMES, PLAIN};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::coherence::{keeping, told, told_early};
 use super::{Client, record, z};

@@ -11,7 +11,7 @@ use afield_abi::fuse::{
     open_reply_flag, release_flag, set_flag,
 };
 use afield_link::invalidation::{Change, FOREVER_SECONDS, decode};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::super::FileService;
 use super::super::prefetch::Generosity;

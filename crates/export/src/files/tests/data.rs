@@ -7,7 +7,7 @@ use afield_abi::fuse::{
     LinkRequest, OPEN_FOR_EXECUTION, Opcode, OpenReply, PollReply, PollRequest, ROOT_NODE, SYNC_DATA_ONLY,
     SeekReply, SeekRequest, SyncRequest, WriteReply, WriteRequest, open_reply_flag, write_flag,
 };
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::super::Outcome;
 use super::{Client, encode, record, z};

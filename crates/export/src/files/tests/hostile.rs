@@ -8,7 +8,7 @@ use afield_abi::fuse::{
     Rename2Request, RenameRequest, ReplyHeader, RequestHeader, SeekRequest, SetAttributesRequest,
     SetExtendedRequest, StatxRequest, SyncRequest, WriteRequest,
 };
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Client, Outcome, encode, z};
 

@@ -6,8 +6,8 @@ use afield_abi::fuse::{
     CREATE_LOCKED, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_BEHIND, LOCK_FLOCK, LockReply,
     LockRequest, Opcode, OpenReply, ROOT_NODE, ReleaseRequest, ReplyHeader, open_reply_flag, release_flag,
 };
-use afield_plain::Plain;
 use rustix::fs::FlockOperation;
+use zerocopy::IntoBytes;
 
 use super::super::{LOCK_DESCRIPTION, LockKind, Outcome, get_lock_reply, status_reply};
 use super::{Client, encode, record, z};

@@ -22,7 +22,7 @@ use afield_abi::fuse::{
 };
 use afield_link::post_op::{self, After};
 use afield_link::sys::Area;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::{FileService, Outcome};
 
@@ -94,7 +94,7 @@ pub fn encode(opcode: u32, node: u64, ids: (u32, u32), parts: &[&[u8]]) -> Vec<u
 }
 
 /// A record at the start of a reply's body.
-pub fn record<T: Plain>(body: &[u8]) -> T {
+pub fn record<T: FromBytes>(body: &[u8]) -> T {
     T::read_from_prefix(body).expect("a whole record").0
 }
 
@@ -171,7 +171,7 @@ impl Client {
         self.send(opcode, node, parts).1
     }
 
-    pub fn ask<T: Plain>(&self, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Result<T, i32> {
+    pub fn ask<T: FromBytes>(&self, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Result<T, i32> {
         self.call(opcode, node, parts).map(|body| record(&body))
     }
 
@@ -259,7 +259,12 @@ impl Client {
         Ok(reply.size)
     }
 
-    pub fn with<T: Plain>(&self, opcode: Opcode, node: u64, record: &T) -> Result<Vec<u8>, i32> {
+    pub fn with<T: IntoBytes + Immutable>(
+        &self,
+        opcode: Opcode,
+        node: u64,
+        record: &T,
+    ) -> Result<Vec<u8>, i32> {
         self.call(opcode, node, &[record.as_bytes()])
     }
 }

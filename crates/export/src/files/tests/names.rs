@@ -6,7 +6,7 @@ use afield_abi::fuse::{
     EntryReply, LinkRequest, MakeDirectoryRequest, MakeNodeRequest, Opcode, ROOT_NODE, Rename2Request,
     RenameRequest,
 };
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::{Client, z};
 use crate::skip::skip;

@@ -6,7 +6,7 @@ use std::sync::Barrier;
 use afield_abi::fuse::{
     BatchForgetRequest, ForgetOne, Opcode, ROOT_NODE, ReadRequest, SetAttributesRequest, set_flag,
 };
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::{Client, z};
 

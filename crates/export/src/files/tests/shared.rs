@@ -11,7 +11,7 @@ use afield_abi::fuse::{
 };
 use afield_link::fd_channel::{FdChannel, Given};
 use afield_link::sys::{AREA_BYTES, Area};
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Client, coherence};
 use crate::beside;

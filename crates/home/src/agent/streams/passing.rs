@@ -11,8 +11,8 @@ use afield_link::frame::Kind;
 use afield_link::message::{self, Passed};
 use afield_link::streams::{Order, order_of, order_of_call};
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, HandleReply, Usage, note};
-use afield_plain::Plain;
 use rustix::net::{Shutdown, sockopt};
+use zerocopy::IntoBytes;
 
 use super::flow::{Flow, KEPT_BYTES_MAX};
 use super::{Entry, Holder, Known, MOVES_MIN, Ordering, Streams, lock};

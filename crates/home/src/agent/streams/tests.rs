@@ -14,8 +14,8 @@ use afield_link::streams::{
 };
 
 use afield_link::wire::{HandleHeader, HandleOp};
-use afield_plain::Plain;
 use rustix::event::{PollFd, PollFlags, poll};
+use zerocopy::IntoBytes;
 
 use super::*;
 use crate::deputy::ready_for;

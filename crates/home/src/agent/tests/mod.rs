@@ -20,9 +20,9 @@ use afield_link::wire::{
     self, CallHeader, CallReply, Descriptor, HandleHeader, HandleOp, Inherited, MountPoint, Spawn,
     SpawnError, Usage, Welcome,
 };
-use afield_plain::Plain;
 use afield_rpc::endpoint::{Endpoint, Remote};
 use afield_rpc::{Answer, Pending};
+use zerocopy::IntoBytes;
 
 use super::*;
 use crate::channel::{self, ChannelError, Incoming};

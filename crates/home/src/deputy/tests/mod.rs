@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire::{self, Buffer, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::{Deputy, Handles, Lead, Parts, Root};
 use crate::channel::{self, ChannelError, Incoming};

@@ -13,9 +13,23 @@ pub use state::{ExtendedState, query_permitted_components, request_components};
 pub use stub::{Call, RECORD_BYTES, STUB, STUB_END, records};
 
 use serde::{Deserialize, Serialize};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// `struct user_regs_struct`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    FromBytes,
+    IntoBytes,
+    Immutable,
+    KnownLayout,
+)]
 #[repr(C)]
 #[allow(missing_docs)]
 pub struct Registers {
@@ -47,10 +61,6 @@ pub struct Registers {
     pub fs: u64,
     pub gs: u64,
 }
-afield_plain::plain! { Registers {
-    r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rip, cs, eflags, rsp,
-    ss, fs_base, gs_base, ds, es, fs, gs
-} }
 
 /// `orig_rax` outside of system calls.
 const NO_CALL: u64 = u64::MAX;

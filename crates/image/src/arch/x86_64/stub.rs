@@ -1,6 +1,6 @@
 //! A piece of code that makes system calls from a list: one stop of its thread for all of them.
 
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 /// The code. `rbx` has the address of the first record, `r12` that behind the last; a breakpoint ends it.
 pub const STUB: [u8; 45] = [

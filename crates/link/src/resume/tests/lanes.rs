@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::super::proof::Agreed;
 use super::super::record::{FIRST, Head, LAST, RecordKind};

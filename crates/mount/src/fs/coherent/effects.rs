@@ -5,7 +5,7 @@ use afield_abi::fuse::{
     MakeDirectoryRequest, MakeNodeRequest, Opcode, Rename2Request, RenameRequest, SetAttributesRequest,
     SetExtendedRequest, entry_bytes, set_flag,
 };
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::answers::{Asked, Question};
 use super::kept::{Contents, Kept};

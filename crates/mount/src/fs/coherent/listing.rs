@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, entry_bytes};
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::fs::{OWN, dev};
 

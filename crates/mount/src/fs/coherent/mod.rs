@@ -57,8 +57,8 @@ use afield_abi::fuse::{
 };
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::connections::{self, ConnectionSet};
 use super::owners::Owner;

@@ -6,8 +6,8 @@ use afield_abi::fuse::{EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyI
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::kept::Notice;
 use crate::sys::namespaces;

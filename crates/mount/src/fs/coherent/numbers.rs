@@ -3,7 +3,7 @@
 use afield_abi::fuse::{
     GET_HANDLE, GetAttributesRequest, Opcode, OpenRequest, RequestHeader, SetAttributesRequest, set_flag,
 };
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::opens::{LOCAL, Way};
 use super::state::State;

@@ -11,7 +11,7 @@ use afield_link::control::OPENED_TOLD;
 use afield_link::invalidation::Change;
 use afield_link::prefetch;
 use afield_link::sharing::ALIAS_PREFIX;
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::answers;
 use super::listing::Listing;
@@ -526,7 +526,7 @@ impl Early {
 #[cfg(test)]
 mod tests {
     use afield_abi::fuse::EntryReply;
-    use afield_plain::Plain;
+    use zerocopy::FromBytes;
 
     use super::super::listing;
     use super::*;

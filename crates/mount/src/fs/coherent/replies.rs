@@ -9,7 +9,7 @@ use afield_abi::fuse::{
 use afield_link::invalidation::{self, FOREVER_SECONDS, Now};
 use afield_link::post_op::{After, NAMES, WRITABLE};
 use afield_link::stream::LinkError;
-use afield_plain::Plain;
+use zerocopy::FromBytes;
 
 use super::effects::{Means, note_entry, note_listing};
 use super::kept::{Contents, Notice};

@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::Coherent;
 use crate::fs::connections::connection_of;

@@ -9,7 +9,7 @@
 use std::time::Instant;
 
 use afield_abi::fuse::{Attributes, Opcode, RequestHeader, SetAttributesRequest, set_flag};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::state::State;
 use super::touched::Touched;
@@ -139,6 +139,8 @@ impl Coherent {
 
 #[cfg(test)]
 mod tests {
+    use zerocopy::FromZeros;
+
     use super::*;
 
     const USER: u32 = 1000;
@@ -149,7 +151,7 @@ mod tests {
             size: 7,
             uid,
             gid: uid,
-            ..Attributes::zero()
+            ..Attributes::new_zeroed()
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use afield_abi::fuse::{ATTRIBUTES_SETTLED, Attributes, EntryReply, Opcode, OpenReply, open_reply_flag};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{After, EMPTY, PLAIN};
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::answers::{Answers, Question};
 use super::attributes::Settled;

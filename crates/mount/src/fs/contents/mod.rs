@@ -38,8 +38,8 @@ use afield_abi::fuse::{
 use afield_link::contents::{self, Hash, PIECE_BYTES, Told, hash};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::stream::LinkError;
-use afield_plain::Plain;
 use tracing::{debug, warn};
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::home::Asked;
 use super::{Pending, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};

@@ -1,7 +1,7 @@
 //! The hidden directory itself, in which the objects are files.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, OpenReply};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::{HIDDEN_PROC, HIDDEN_ROOTS};
 use crate::fs::{HANDLE, HIDDEN, INIT, Outcome, Request, data_reply, error_reply};

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::{RequestHeader, WriteReply, WriteRequest};
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::operations::Operation;
 use super::{Asked, What};

@@ -32,7 +32,7 @@ use afield_abi::fuse::{
 };
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 pub use hidden::hidden_entry;
 pub use known::{Handles, Look, look_of};
@@ -192,7 +192,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
     let Some((tid, pid)) = shared.guests.find_inner(header.pid) else {
         return without_caller(shared, opcode, header, body);
     };
-    fn read<T: Plain>(body: &[u8]) -> Result<T, i32> {
+    fn read<T: FromBytes>(body: &[u8]) -> Result<T, i32> {
         T::read_from_prefix(body)
             .map(|(record, _)| record)
             .map_err(|_| libc::EINVAL)

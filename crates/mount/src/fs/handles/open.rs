@@ -5,8 +5,8 @@ use std::sync::Arc;
 use afield_abi::fuse::{AttributesReply, Opcode, OpenReply, ReleaseRequest, RequestHeader, open_reply_flag};
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, NODE_HANDLE};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::mapped::write_stored;
 use super::operations::Operation;

@@ -2,8 +2,8 @@
 
 use afield_link::frame::Kind;
 use afield_link::wire::{HandleHeader, HandleOp};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::IntoBytes;
 
 use super::known::Known;
 use crate::descriptors::current_call;

@@ -8,8 +8,8 @@ use afield_abi::fuse::{
 };
 use afield_link::stream::LinkError;
 use afield_link::wire::{self, HandleReply, RESTART, WireError, note};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{data_reply, error_reply};
 use super::known::{Known, poll_events};

@@ -6,7 +6,7 @@ use std::sync::{Mutex, OnceLock};
 use afield_abi::fuse::{Opcode, OpenReply, ReadRequest, ReleaseRequest, RequestHeader, open_reply_flag};
 use afield_guests::status::resident_bytes;
 use afield_link::cgroup::{Groups, LimitFile, Memory};
-use afield_plain::Plain;
+use zerocopy::FromBytes;
 
 use crate::fs::{Request, data_reply, lock};
 use crate::session::Shared;

@@ -5,7 +5,7 @@ use afield_abi::fuse::{
     LOCK_FLOCK, LockRequest, Opcode, OpenRequest, READ_SHARED, ReadRequest, RequestHeader, WriteRequest,
     ioctl_flag, write_flag,
 };
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::descriptors::{CurrentCall, current_call};
 use crate::fs::Request;

@@ -19,8 +19,8 @@ use afield_abi::fuse::{
     RequestHeader, open_reply_flag,
 };
 use afield_link::frame::{FILE_ID, Kind};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::fs::coherent::handle_at;
 use crate::fs::{Request, lock};

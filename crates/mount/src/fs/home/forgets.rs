@@ -2,8 +2,8 @@
 
 use afield_abi::fuse::{BatchForgetRequest, ForgetOne, ForgetRequest, Opcode, RequestHeader};
 use afield_link::frame::{FILE_ID, Kind};
-use afield_plain::{Plain, bytes_of_all};
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::fs::{HANDLE, HIDDEN, PROC, Request, SPECIAL, lock};
 use crate::session::Shared;
@@ -71,7 +71,7 @@ pub fn send_forgets(shared: &Shared, forgets: &[ForgetOne]) {
         opcode: Opcode::BatchForget as u32,
         ..RequestHeader::default()
     };
-    let parts = [header.as_bytes(), batch.as_bytes(), bytes_of_all(forgets)];
+    let parts = [header.as_bytes(), batch.as_bytes(), forgets.as_bytes()];
     if let Err(error) = shared.writer.write_frame(Kind::File, FILE_ID, &parts) {
         debug!("forgetting: {error}");
     }

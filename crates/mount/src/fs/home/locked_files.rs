@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use afield_abi::fuse::{FileLock, LOCK_DESCRIPTION, LOCK_FLOCK, LockReply, LockRequest, Opcode};
-use afield_plain::Plain;
+use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 

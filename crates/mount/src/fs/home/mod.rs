@@ -19,8 +19,8 @@ use afield_abi::fuse::{
     ReplyHeader, RequestHeader, WriteReply, WriteRequest, init_flag, open_reply_flag, write_flag,
 };
 use afield_link::frame::{FILE_ID, Kind};
-use afield_plain::Plain;
 use tracing::debug;
+use zerocopy::{FromBytes, IntoBytes};
 
 use self::changes::{
     cuts_for_reading, directory_lock, drops_lock, mark_description_lock, mark_directory, set_caller,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use afield_abi::fuse::{EntryReply, FileSystemReply, IoctlReply, Opcode, OpenReply, ReplyHeader};
 use afield_link::stream::LinkError;
 use afield_link::wire::WireError;
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::early_locks::Making;
 use crate::fs::coherent::opens::Way;

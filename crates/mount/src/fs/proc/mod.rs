@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use afield_abi::fuse::{
     Attributes, AttributesReply, EntryReply, Opcode, ROOT_NODE, ReadRequest, RequestHeader,
 };
-use afield_plain::Plain;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Driver, Outcome, PROC, Request, data_reply, error_reply, lock};
 use crate::descriptors::{CurrentCall, HIDDEN_DIRECTORY, current_call};

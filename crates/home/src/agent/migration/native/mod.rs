@@ -18,8 +18,8 @@ use afield_image::{Image, Pages, Tracking};
 use afield_link::frame::Kind;
 use afield_link::moving::{PIECE_BYTES_MAX, Refusal};
 use afield_link::wire::{DESCRIPTORS_MAX, HandleHeader, HandleOp, HandleReply};
-use afield_plain::Plain;
 use afield_sharing::{Object, Survey, may_share};
+use zerocopy::IntoBytes;
 
 use self::describe::Captured;
 use self::open_files::Open;

@@ -18,11 +18,11 @@ use afield_link::promotion::{self, Kind, Making};
 use afield_link::sys::compare::same_open_file;
 use afield_link::sys::owner::{self, Owner};
 use afield_link::wire::{Descriptor, Inherited};
-use afield_plain::Plain;
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use rustix::net::AddressFamily;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use zerocopy::IntoBytes;
 
 use crate::agent::migration::removed::leads_to;
 use crate::run::device_named;
