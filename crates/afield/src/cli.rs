@@ -159,9 +159,9 @@ pub struct Run {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The process stands still for a moment and goes on there; its files, terminal, connections and\n\
-                  children stay as they are. Whatever goes wrong before that, it goes on where it was, and\n\
-                  the message says why. Ctrl-C leaves it there, too."
+    after_help = "The process pauses briefly and resumes on the target; its files, terminal, connections and\n\
+                  children are unaffected. If the move fails before then, or on Ctrl-C, it continues where it\n\
+                  was, and the message says why."
 )]
 pub struct Move {
     /// The process; it need not have been started afield
@@ -192,9 +192,9 @@ pub struct Ps {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Round trips to home by their cause, of the process and of its whole job. The PID may be\n\
-                  that of a job which has ended, if it is one of the last. Without a PID: what programs have\n\
-                  used so far, by which `run --spread` chooses their place."
+    after_help = "Shows round trips to home by cause, for the process and its whole job. PID may also be a\n\
+                  recently finished job. Without PID, shows the recorded resource usage of programs, which\n\
+                  `run --spread` uses to place them."
 )]
 pub struct Explain {
     /// The process, as `afield ps` lists it
@@ -206,8 +206,8 @@ pub struct Explain {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "All are asked at a time. FREE are CPUs that neither others nor your programs use, SPEED is\n\
-                  relative to this machine's."
+    after_help = "Nodes are queried in parallel. FREE counts CPUs that no program uses; SPEED is\n\
+                  relative to this machine."
 )]
 pub struct Nodes {
     /// Only these, as `run --on` takes them [default: all that are configured or trusted]
@@ -227,7 +227,7 @@ pub struct Nodes {
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "`afield run --queue` waits here. Those for `home` were started with `--on home`."
+    after_help = "Jobs of `afield run --queue` wait here; `home` means they used `--on home`."
 )]
 pub struct Queue {
     #[command(subcommand)]
@@ -258,8 +258,8 @@ pub enum QueueCommand {
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    after_help = "It serves the homes whose keys stand in its file `authorized_homes`; `afield trust admit`\n\
-                  adds one. When it serves, it prints its address, and the line to type at home."
+    after_help = "Serves the homes whose keys are listed in `authorized_homes`; `afield trust admit`\n\
+                  adds one. Once ready, prints its address and the command to run at home."
 )]
 pub struct Node {
     #[command(subcommand)]
@@ -297,7 +297,7 @@ pub enum NodeCommand {
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "`afield run` starts it when there is none; it ends by itself when idle for long."
+    after_help = "`afield run` starts the agent on demand; it exits after a long idle period."
 )]
 pub struct Agent {
     #[command(subcommand)]
@@ -341,8 +341,8 @@ pub struct AgentRun {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "It is made if there is none, and is this user's on this machine, as home and as node.\n\
-                  Others know it by the fingerprint, the first line."
+    after_help = "The key is created if missing and identifies this user on this machine, as home and\n\
+                  as node. The first line is its fingerprint."
 )]
 pub struct Key {
     /// Print the fingerprint only
@@ -401,7 +401,7 @@ pub enum TrustCommand {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Every feature is really tried, as home and as node. Exits with 1 if one that is required\n\
+    after_help = "Tests each feature by using it, as home and as node. Exits with 1 if a required one\n\
                         is missing."
 )]
 pub struct Doctor {
@@ -422,8 +422,8 @@ pub struct Syscalls {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Without --prefix they go where this user's shells, man(1) and systemd look for them, and for root\n\
-                  below /usr/local. Each file is named as it is written."
+    after_help = "Without --prefix, installs where this user's shells, man(1) and systemd search, or under\n\
+                  /usr/local for root. Prints each file's path."
 )]
 pub struct Setup {
     /// Write below DIR, as packages have them: DIR/share, DIR/lib

@@ -110,7 +110,7 @@ fn mistakes_are_named() {
         &mut afield(&["run", "--on", "nowhere", "ls"]),
         125,
         "",
-        "afield: unknown node `nowhere`: known are embedded, home; or give HOST:PORT\n",
+        "afield: unknown node `nowhere`: known nodes are embedded, home; or give HOST:PORT\n",
     );
     let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("mistake.toml");
     std::fs::write(&file, "on = \"home\"\n\nverbos = true\n").unwrap();
@@ -119,7 +119,7 @@ fn mistakes_are_named() {
         125,
         "",
         &format!(
-            "afield: {}:3: unknown key `verbos`: known are on, spread, portable, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node\n",
+            "afield: {}:3: unknown key `verbos`: expected one of on, spread, portable, stay, go, verbose, log, runtime_dir, agent, link, files, contents, node\n",
             file.display()
         ),
     );
@@ -127,7 +127,7 @@ fn mistakes_are_named() {
         &mut afield(&["syscalls", "no_such_call"]),
         125,
         "",
-        "afield: no system call `no_such_call` (a call without a row is refused)\n",
+        "afield: no system call `no_such_call` (unlisted calls are refused)\n",
     );
     check(
         &mut afield(&["node", "--embedded-fd", "99"]),

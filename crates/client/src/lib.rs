@@ -48,7 +48,7 @@ pub use token::{TokenLock, keep};
 #[derive(Debug, Error)]
 pub enum Error {
     /// Nobody listens.
-    #[error("no agent runs ({}): start one with `afield agent start`", path.display())]
+    #[error("no agent is running ({}): start one with `afield agent start`", path.display())]
     NoAgent {
         /// The socket.
         path: PathBuf,
@@ -63,13 +63,13 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
     /// The time was up.
-    #[error("nothing came of it in time")]
+    #[error("timed out")]
     TimedOut,
     /// The mailbox is full.
     #[error("the mailbox is full")]
     Full,
     /// A message was for a waiting receiver only, and there is none.
-    #[error("nobody receives there")]
+    #[error("the mailbox has no receiver")]
     NobodyReceives,
     /// Whoever had the message has ended without answering, or cannot be reached. It may have done what it was asked for.
     #[error("the receiver ended without an answer, or cannot be reached")]

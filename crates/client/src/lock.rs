@@ -81,10 +81,7 @@ impl Lock {
     /// Waits until the lock is lost: this machine was cut off for longer than the lease, or the agent has ended.
     pub fn wait_until_lost(&mut self) -> Error {
         match self.hub.receive() {
-            Ok(_) => Error::Refused(format!(
-                "{} was given to others: this machine was cut off",
-                self.name
-            )),
+            Ok(_) => Error::Refused(format!("{} was revoked: this machine was cut off", self.name)),
             Err(error) => error,
         }
     }
@@ -103,5 +100,5 @@ impl Lock {
 }
 
 fn lost(name: &str) -> Error {
-    Error::Refused(format!("{name} was given to others: this machine was cut off"))
+    Error::Refused(format!("{name} was revoked: this machine was cut off"))
 }

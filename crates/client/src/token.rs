@@ -189,7 +189,7 @@ impl Keeper<'_> {
                 if reply.body == TURN {
                     self.turn = number;
                 } else {
-                    self.answer_watch("another one has had a turn since")?;
+                    self.answer_watch("another holder has had the token since")?;
                     self.watch = number;
                 }
                 self.receive()?;

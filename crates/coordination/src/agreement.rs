@@ -99,7 +99,7 @@ impl Agreement {
         match (*vote, line.verb()) {
             (Vote::Asked, "granted") => match line.number("token") {
                 Ok(Some(token)) => *vote = Vote::Given(token),
-                _ => return self.ended(now, authority, "it gives no fencing number"),
+                _ => return self.ended(now, authority, "it returned no fencing number"),
             },
             (Vote::Asked, "timeout") => return self.end(Action::TimedOut),
             (Vote::Raising, "ok") => *vote = Vote::Agreed,
@@ -146,7 +146,7 @@ impl Agreement {
                 "" => String::new(),
                 trouble => format!(": {trouble}"),
             };
-            let text = format!("{count} of {all} nodes give the lock, and {majority} have to{why}");
+            let text = format!("{count} of {all} nodes granted the lock, {majority} required{why}");
             return self.end(Action::Failed(text));
         }
         if self.votes.contains(&Vote::Asked) {

@@ -32,22 +32,22 @@ pub const NAME_BYTES_MAX: usize = 200;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProtocolError {
     /// Its line is no line.
-    #[error("a message begins with a line of text, of {LINE_BYTES_MAX} bytes at most")]
+    #[error("a message must begin with a text line of at most {LINE_BYTES_MAX} bytes")]
     Line,
     /// It is too long.
-    #[error("a message has {MESSAGE_BYTES_MAX} bytes at most")]
+    #[error("a message is limited to {MESSAGE_BYTES_MAX} bytes")]
     Length,
     /// What follows does not belong to it.
-    #[error("a packet has more bytes than its message says")]
+    #[error("a packet exceeds its message's declared length")]
     Excess,
     /// A word is missing.
     #[error("`{0}` needs a name")]
     Name(String),
     /// A name that cannot be one.
-    #[error("a name has 1 to {NAME_BYTES_MAX} bytes of text")]
+    #[error("a name must be 1 to {NAME_BYTES_MAX} bytes of text")]
     BadName,
     /// A value is not what it has to be.
-    #[error("`{0}` has to be a number")]
+    #[error("`{0}` must be a number")]
     Number(&'static str),
 }
 

@@ -67,7 +67,7 @@ impl Door {
                 Ok(Received::Nothing) => {}
                 Ok(Received::End) => break,
                 Err(error) => {
-                    warn!("the notify door closes: {error}");
+                    warn!("the syscall supervisor is stopping: {error}");
                     break;
                 }
             }
@@ -176,7 +176,7 @@ impl Door {
         if self.reported.insert(call)
             && let Err(error) = self.doors.mount.home.unsupported(pid, call, errno)
         {
-            debug!("telling home: {error}");
+            debug!("notifying home: {error}");
         }
     }
 

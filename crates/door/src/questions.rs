@@ -68,7 +68,7 @@ impl Door {
             });
             let name = name.map_err(|error| errno(&error))?;
             if let Err(error) = self.doors.mount.home.name(pid, name) {
-                debug!("telling home: {error}");
+                debug!("notifying home: {error}");
             }
         }
         Ok(EXECUTE)

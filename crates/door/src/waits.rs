@@ -202,7 +202,7 @@ pub fn ended(doors: &Doors, pid: u32, status: i32, usage: Usage) {
     let ended = doors.families.lock().ended(pid, status, usage);
     doors.mount.files.coherent.tell_opened(&doors.mount);
     if let Err(error) = doors.mount.home.exit(pid, status, usage) {
-        debug!("telling home: {error}");
+        debug!("notifying home: {error}");
     }
     ask_home(doors, &ended.left);
     let Some((parent, end)) = ended.parent else {
@@ -247,7 +247,7 @@ fn answer(doors: &Doors, pid: u32, id: u64, found: Found) -> Option<MemoryTask> 
     if let Found::Ended(end, true) = found
         && let Err(error) = doors.mount.home.reap(pid, end.pid)
     {
-        debug!("telling home: {error}");
+        debug!("notifying home: {error}");
     }
     let mut call = doors.take_call(id)?;
     let reply = result(&mut call, found);

@@ -158,7 +158,7 @@ pub fn too_many(most: u32) -> String {
         1 => "one guest".to_owned(),
         _ => format!("{most} guests"),
     };
-    format!("it takes no more than {guests} of this home at a time")
+    format!("it accepts at most {guests} from this home at a time")
 }
 
 #[cfg(test)]

@@ -239,10 +239,10 @@ fn why_unusable(base: &Path, uid: u32) -> Option<&'static str> {
     match fs::metadata(base) {
         _ if !base.is_absolute() => Some("is not an absolute path"),
         Ok(found) if !found.is_dir() => Some("is not a directory"),
-        Ok(found) if found.uid() != uid => Some("is another user's"),
+        Ok(found) if found.uid() != uid => Some("belongs to another user"),
         Ok(_) if is_long => Some("is too long for a socket's path"),
         Ok(_) => None,
-        Err(_) => Some("cannot be used: it is not there, or closed to this user"),
+        Err(_) => Some("cannot be used: it is missing or inaccessible"),
     }
 }
 
@@ -255,7 +255,11 @@ mod tests {
     fn directories_of_others_are_not_used() {
         let uid = rustix::process::geteuid().as_raw();
         let base = std::env::temp_dir().join(format!("afield-base-{}", std::process::id()));
-        assert!(why_unusable(&base, uid).unwrap().contains("not there"));
+        assert!(
+            why_unusable(&base, uid)
+                .unwrap()
+                .contains("missing or inaccessible")
+        );
         let long = base.join("x".repeat(90));
         fs::create_dir_all(&long).unwrap();
         assert_eq!(why_unusable(&base, uid), None);

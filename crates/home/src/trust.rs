@@ -49,7 +49,7 @@ impl TrustedNodes {
             };
             if let Some(node) = node_of(line).map_err(wrong)? {
                 if nodes.iter().any(|other| other.name == node.name) {
-                    return Err(wrong(format!("node `{}` stands there twice", node.name)));
+                    return Err(wrong(format!("node `{}` is listed twice", node.name)));
                 }
                 nodes.push(node);
             }
@@ -109,9 +109,7 @@ fn node_of(line: &str) -> Result<Option<TrustedNode>, String> {
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |letter: char| letter.is_alphanumeric() || matches!(letter, '-' | '_' | '.');
     if matches!(name, "embedded" | "home") {
-        Err(format!(
-            "no node can be named `{name}`: it has a meaning of its own"
-        ))
+        Err(format!("no node can be named `{name}`: the name is reserved"))
     } else if name.is_empty() || name.starts_with('-') || !name.chars().all(is_plain) {
         Err(format!(
             "no node can be named `{name}`: names are letters, digits, `-`, `_` and `.`"
@@ -186,7 +184,7 @@ mod tests {
         assert_eq!(error("# x\na b\n"), "t: line 2: not NAME HOST:PORT FINGERPRINT");
         assert_eq!(error(&format!("a b {KEY}")), "t: line 1: `b` is not HOST:PORT");
         assert!(error("a b:1 SHA256:x").contains("not a fingerprint"));
-        assert!(error(&format!("home b:1 {KEY}")).contains("meaning of its own"));
+        assert!(error(&format!("home b:1 {KEY}")).contains("the name is reserved"));
         assert!(error(&format!("a b:1 {KEY}\na c:1 {KEY}")).starts_with("t: line 2: node `a`"));
     }
 

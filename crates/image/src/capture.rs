@@ -109,7 +109,7 @@ fn freeze(
     frozen: &mut Vec<Frozen>,
 ) -> Result<(), Error> {
     let leader = threads.first().map_or(0, |leader| leader.outer);
-    let vdso = maps::vdso_of(leader).step("the vDSO's place")?;
+    let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
     for &ThreadId { outer: tid, inner } in threads {
         let registers = ptrace::registers(tid).step("registers")?;
         if !registers.is_native() {

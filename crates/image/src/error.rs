@@ -16,7 +16,7 @@ pub enum Refusal {
     NotAllowed { why: &'static str },
     /// Threads whose ids the program has noted where nobody can correct them.
     #[error(
-        "its threads have to keep their ids (as those of Go programs have), for which this system wants a right that you do not have \
+        "its threads must keep their ids (as in Go programs), which requires a capability that you lack \
          (cap_checkpoint_restore)"
     )]
     ThreadIds,
@@ -54,13 +54,13 @@ pub enum Error {
     #[error("thread {tid} has ended (wait status {status:#x})")]
     Ended { tid: i32, status: i32 },
     /// A thread has stopped where it should not.
-    #[error("thread {tid} has stopped for signal {signal} in a call made for moving it")]
+    #[error("thread {tid} stopped with signal {signal} during an injected system call")]
     Signalled { tid: i32, signal: i32 },
     /// The kernel refused something.
     #[error("{step}: {source}")]
     Kernel { step: String, source: io::Error },
     /// An image that no capture makes, or another version's.
-    #[error("not an image of a process that this version reads: {0}")]
+    #[error("invalid or unsupported process image: {0}")]
     Malformed(&'static str),
 }
 

@@ -131,7 +131,7 @@ fn why_not(pid: i32) -> Refusal {
                 "this system lets only a process's ancestors stop it (sysctl kernel.yama.ptrace_scope=0 allows it for all your processes)"
             }
             "2" | "3" => "this system lets only administrators stop processes (kernel.yama.ptrace_scope)",
-            _ => "it is another user's, or has more rights than you",
+            _ => "it belongs to another user, or has more privileges than you",
         },
     }
 }

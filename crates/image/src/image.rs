@@ -267,12 +267,12 @@ impl Image {
         let (version, rest) =
             postcard::take_from_bytes::<u32>(bytes).map_err(|_| Error::Malformed("it is empty"))?;
         if version != VERSION {
-            return Err(Error::Malformed("it is another version's"));
+            return Err(Error::Malformed("it was written by another version"));
         }
         let (image, rest) = postcard::take_from_bytes::<Self>(rest)
-            .map_err(|_| Error::Malformed("it ends too early, or is damaged"))?;
+            .map_err(|_| Error::Malformed("it is truncated or corrupt"))?;
         if !rest.is_empty() {
-            return Err(Error::Malformed("something follows it"));
+            return Err(Error::Malformed("it has trailing data"));
         }
         image.check()?;
         Ok(image)

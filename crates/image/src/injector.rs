@@ -66,10 +66,10 @@ pub(crate) const STUB_PAGE_BYTES: u64 = 4096;
 impl Injector {
     /// For the process of a stopped thread.
     pub fn new(tid: i32) -> Result<Self, Error> {
-        let code = maps::vdso_of(tid).step("the vDSO's place")?;
+        let code = maps::vdso_of(tid).step("the vDSO's address")?;
         let code = code
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
-            .step("the vDSO's place")?;
+            .step("the vDSO's address")?;
         let mut bytes = vec![0; code.length() as usize];
         memory::read(tid, code.start, &mut bytes).step("reading the vDSO")?;
         let at = arch::find_call_instruction(&bytes);

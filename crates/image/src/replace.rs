@@ -196,10 +196,10 @@ fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signa
     let (zeros, info) = (place + 16, place + 64);
     let mut data = [0; 64];
     data[..8].copy_from_slice(&u64::MAX.to_ne_bytes());
-    memory::write(tid, place, &data).step("ending timers")?;
+    memory::write(tid, place, &data).step("deleting timers")?;
     for which in 0..3 {
         let call = Call::new(libc::SYS_setitimer, [which, zeros, 0]);
-        injector.must(&caller, "ending timers", call)?;
+        injector.must(&caller, "deleting timers", call)?;
     }
     let leader = image.threads.first();
     let mut known: Vec<&Signal> = image.pending.iter().collect();
@@ -211,7 +211,7 @@ fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signa
             break;
         }
         let mut signal = Signal(vec![0; SIGNAL_INFO_BYTES]);
-        memory::read(tid, info, &mut signal.0).step("a signal that has come")?;
+        memory::read(tid, info, &mut signal.0).step("a pending signal")?;
         match known.iter().position(|other| **other == signal) {
             Some(index) => drop(known.swap_remove(index)),
             // The image has the timers as well.

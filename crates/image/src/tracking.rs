@@ -48,13 +48,13 @@ impl Tracking {
         ptrace::set_registers(tid, &caller.registers).step("registers")?;
         ptrace::set_blocked(tid, blocked).step("blocked signals")?;
         let descriptor = descriptor?;
-        userfault::begin(&descriptor).step("noting writes")?;
+        userfault::begin(&descriptor).step("tracking dirty pages")?;
         let private = image.mappings.iter().filter(|mapping| mapping.is_private());
         let tracked: Vec<Span> = private
             .map(|mapping| mapping.span)
             .filter(|&span| userfault::register(&descriptor, span).is_ok())
             .collect();
-        protect(tid, &tracked).step("noting writes")?;
+        protect(tid, &tracked).step("tracking dirty pages")?;
         Ok(Self {
             tid,
             descriptor,
@@ -133,7 +133,7 @@ fn protect(tid: i32, tracked: &[Span]) -> io::Result<()> {
 }
 
 fn make_descriptor(caller: &Caller) -> Result<OwnedFd, Error> {
-    const STEP: &str = "noting writes";
+    const STEP: &str = "tracking dirty pages";
     let mut injector = Injector::new(caller.tid)?;
     let make = Call::new(libc::SYS_userfaultfd, [userfault::FLAGS]);
     let number = injector.must(caller, STEP, make)?;

@@ -131,7 +131,7 @@ fn receive_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Durat
         }
         let length = u32::from_le_bytes(head) as usize;
         if length > PACKET_BYTES_MAX {
-            return Err(io::Error::other("a packet is longer than any can be"));
+            return Err(io::Error::other("a packet exceeds the maximum length"));
         }
         if length == 0 {
             continue;

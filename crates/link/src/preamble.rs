@@ -40,7 +40,7 @@ impl SessionId {
         let mut bytes = [0; 16];
         SystemRandom::new()
             .fill(&mut bytes)
-            .map_err(|_| io::Error::other("the kernel gives no random numbers"))?;
+            .map_err(|_| io::Error::other("cannot get random bytes from the kernel"))?;
         Ok(Self(bytes))
     }
 
@@ -83,10 +83,10 @@ pub enum PreambleError {
     #[error("{0}")]
     Io(io::Error),
     /// Nothing came for too long.
-    #[error("its first words were not finished in time")]
+    #[error("timed out waiting for its preamble")]
     Timeout,
     /// The peer is something else.
-    #[error("the other side is not afield's, or of a version before links could be resumed")]
+    #[error("the other side is not afield, or is too old to resume links")]
     Strange,
     /// Other protocol.
     #[error("the other side speaks protocol {theirs}, this one {PROTOCOL}")]

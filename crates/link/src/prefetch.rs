@@ -172,7 +172,7 @@ pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
 /// # Errors
 /// It is none that a home says.
 pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
-    let malformed = || WireError::Malformed("early answer");
+    let malformed = || WireError::Malformed("prefetched reply");
     let mut items = Vec::new();
     let mut rest = payload;
     while !rest.is_empty() {

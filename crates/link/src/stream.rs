@@ -34,7 +34,7 @@ pub enum LinkError {
     Dead(String),
     /// Nothing can be sent any more. The peer may have said things before that nobody has read yet, why it ends among them: the
     /// reading half says it when it comes to that.
-    #[error("the link is at its end")]
+    #[error("the link is closed")]
     Unsendable,
     /// The transport failed.
     #[error("link: {0}")]

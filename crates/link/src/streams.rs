@@ -142,10 +142,10 @@ pub fn encode(payload: &mut Vec<u8>, head: Head, data: &[u8]) {
 /// # Errors
 /// If it is not made of whole records, or one has more than [`WINDOW_BYTES`].
 pub fn decode(mut payload: &[u8]) -> Result<Vec<News<'_>>, WireError> {
-    const WHAT: WireError = WireError::Malformed("news of streams");
+    const WHAT: WireError = WireError::Malformed("stream update");
     let mut records = Vec::new();
     while !payload.is_empty() {
-        let (head, rest) = wire::split::<Head>(payload, "news of streams")?;
+        let (head, rest) = wire::split::<Head>(payload, "stream update")?;
         let length = head.length.get() as usize;
         let flags = head.flags.get();
         let known = WHOLE | MORE | UNKNOWN | EVENT | HELD | HERE | BEHIND | OUTPUT;

@@ -208,7 +208,7 @@ mod tests {
             for id in 0..1000 {
                 writer.write_frame(Kind::Control, id, &[b"x"]).unwrap();
                 let took = takes.recv_timeout(std::time::Duration::from_secs(20));
-                assert_eq!(took, Ok(id), "nobody has taken it");
+                assert_eq!(took, Ok(id), "it has not been taken");
             }
             drop(writer);
         });

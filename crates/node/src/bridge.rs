@@ -230,7 +230,7 @@ impl Bridge {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(io("listen"))?;
         let ended = journal::keep(&self.path("sessions"))?;
         if ended > 0 {
-            warn!(ended, "sessions were left over");
+            warn!(ended, "cleaned up stale sessions");
         }
         let options = Options {
             shared: None,

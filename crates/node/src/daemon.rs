@@ -273,7 +273,7 @@ impl Daemon<'_> {
                     _ => "",
                 };
                 let text = format!(
-                    "takes no new programs, and ends when {count} processes of homes have ended or moved to other nodes{more}\n"
+                    "accepting no new programs; exiting when {count} guests have ended or moved to other nodes{more}\n"
                 );
                 // Its owner may have closed the terminal.
                 let _ = io::stdout().write_all(text.as_bytes());
@@ -289,7 +289,7 @@ impl Daemon<'_> {
         }
         let now = Instant::now();
         for child in self.sessions.iter_mut().filter(|child| child.told.is_none()) {
-            child.end("its owner has ended it", now);
+            child.end("its owner shut it down", now);
         }
         self.sessions.is_empty()
     }
@@ -396,7 +396,7 @@ impl Daemon<'_> {
             .collect();
         let same = all.iter().filter(|other| **other == peer.ip()).count();
         if all.len() >= STRANGERS_MAX || same >= STRANGERS_PER_ADDRESS_MAX {
-            debug!("too many connections at a time: {peer} is not answered");
+            debug!("too many concurrent connections: rejecting {peer}");
             return;
         }
         if let Err(error) = socket.set_nonblocking(true) {
@@ -447,7 +447,7 @@ impl Daemon<'_> {
             return Some(Answer::Refused(upgrade::refusal(theirs)));
         }
         if preamble.session == SessionId::HUB {
-            let why = "it shares no locks, mail and names: `afield node --share` does";
+            let why = "it does not share locks, mail and names: start it with `afield node --share`";
             return self
                 .options
                 .shared
@@ -476,7 +476,7 @@ impl Daemon<'_> {
     fn begin(&mut self, listener: &TcpListener, socket: TcpStream, peer: SocketAddr, wants_hub: bool) {
         let is_free = |place: &usize| self.sessions.iter().all(|child| child.place != *place);
         let Some(place) = (0..SESSIONS_MAX).find(is_free) else {
-            warn!("there are {SESSIONS_MAX} sessions: {peer} is not answered");
+            warn!("limit of {SESSIONS_MAX} sessions reached: rejecting {peer}");
             return;
         };
         let made = || {
@@ -594,7 +594,7 @@ fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionE
         .map_err(|error| {
             // What it is about is nothing for strangers.
             warn!("{error}");
-            "it cannot tell whom it admits; its log says why".to_owned()
+            "it cannot read its list of admitted homes; see its log".to_owned()
         })
         .and_then(|homes| homes.admit(key))
         .and_then(|limits| match limits.closed(wall::moment()) {

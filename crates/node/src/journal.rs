@@ -285,7 +285,7 @@ impl Journal {
             .map_err(failed)?;
         let metadata = fs::metadata(directory).map_err(failed)?;
         if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
-            let why = io::Error::other("others than this user may use it");
+            let why = io::Error::other("other users have access to it");
             return Err(failed(why));
         }
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").map_err(failed)?;
@@ -308,10 +308,7 @@ impl Journal {
                 continue;
             }
             if entry.session.lives() {
-                warn!(
-                    pid = entry.session.pid,
-                    "a session is left over from a daemon that is no more"
-                );
+                warn!(pid = entry.session.pid, "found a stale session of a dead daemon");
                 ended += 1;
             }
             entry.end()?;
@@ -384,7 +381,7 @@ impl Journal {
                 }
                 Some(_) => remove(&path),
                 None => {
-                    warn!(path = %path.display(), "a file of the journal cannot be read and is removed");
+                    warn!(path = %path.display(), "removing an unreadable journal file");
                     remove(&path);
                 }
             }

@@ -46,7 +46,7 @@ pub fn serve(guests: &Guests, (limits, quota): (&Limits, &Quota), init: u32, que
             Question::Load(answer) => answer,
             Question::Uses(answer) => {
                 if let Err(error) = answer.send(&uses(guests)) {
-                    debug!("telling home: {error}");
+                    debug!("notifying home: {error}");
                 }
                 continue;
             }
@@ -60,7 +60,7 @@ pub fn serve(guests: &Guests, (limits, quota): (&Limits, &Quota), init: u32, que
         let second = look(guests, init);
         before = second;
         if let Err(error) = answer.send(&load(guests, (limits, quota), first.zip(second))) {
-            debug!("telling home: {error}");
+            debug!("notifying home: {error}");
         }
     }
 }

@@ -52,7 +52,7 @@ pub fn leave() -> io::Result<()> {
         if Instant::now() > until {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("{unit} does not begin"),
+                format!("{unit} did not start"),
             ));
         }
         std::thread::sleep(LOOK_PERIOD);

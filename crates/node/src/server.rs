@@ -46,7 +46,7 @@ impl Server {
         let doors = Arc::clone(&self.doors);
         let found = move || {
             if let Err(error) = answer.send(&find(&doors)) {
-                debug!("telling home: {error}");
+                debug!("notifying home: {error}");
             }
         };
         Ok(start("answer", found)?)
@@ -171,7 +171,7 @@ impl Node for Server {
     fn sharers(&self, pids: Vec<u32>, answer: Answer<Sharers>) -> Result<(), SessionError> {
         self.doors.with_memory(Box::new(move |doors| {
             if let Err(error) = answer.send(&moving::sharers(&doors.mount.guests, &pids)) {
-                debug!("telling home: {error}");
+                debug!("notifying home: {error}");
             }
         }));
         Ok(())

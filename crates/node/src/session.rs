@@ -96,7 +96,7 @@ pub enum SessionError {
     #[error("a home with the key {0} was not admitted")]
     NotAdmitted(Fingerprint),
     /// No world could be made.
-    #[error("no world for this session: {0}")]
+    #[error("cannot create a sandbox for this session: {0}")]
     World(#[from] WorldError),
     /// The kernel refused something basic.
     #[error("{0}")]
@@ -341,11 +341,11 @@ fn serve_world(
         if ready.is_ok() {
             watch_init(&spawning.tracer, world.init);
             if let Err(error) = install_through_init(&spawning.installer, &world) {
-                warn!("nobody gives guests descriptors: {error}");
+                warn!("cannot start the descriptor installer: {error}");
             }
             match world.start_looker() {
                 Ok(()) => spawning.mount.files.coherent.looks.begin(),
-                Err(error) => warn!("nobody looks at files that have changed: {error}"),
+                Err(error) => warn!("cannot start revalidating changed files: {error}"),
             }
         }
         let spawner = Spawner::new(spawning, (limits, quota), world, ready);
@@ -388,7 +388,7 @@ fn open_store(terms: &Terms) -> Option<Store> {
     match Store::open(policy, &home) {
         Ok(store) => Some(store),
         Err(error) => {
-            warn!("no contents are kept: {error}");
+            warn!("content caching is disabled: {error}");
             None
         }
     }
@@ -442,7 +442,7 @@ fn watch_init(tracer: &Arc<Handle>, init: u32) {
         watcher.give(Order::End);
     };
     if let Err(error) = start("init", watch) {
-        warn!("nobody watches init: {error}");
+        warn!("cannot monitor init: {error}");
     }
 }
 

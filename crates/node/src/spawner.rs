@@ -160,7 +160,7 @@ impl Spawner {
         }
         if self.quota.is_draining() {
             return Err(failure(
-                "it takes no new programs: its owner is about to end it",
+                "it accepts no new programs: its owner is shutting it down",
                 libc::EAGAIN,
             ));
         }
@@ -180,11 +180,11 @@ impl Spawner {
         sockets::pass_credentials(&ours).map_err(step("SO_PASSCRED"))?;
         self.world
             .spawn(spawn, seekable, &theirs)
-            .map_err(|error| failure("asking the world's init", crate::sys::errno(&error)))?;
+            .map_err(|error| failure("asking the sandbox's init", crate::sys::errno(&error)))?;
         drop(theirs);
 
         let mut tag = [0; 1];
-        let hello = sockets::receive_with(&ours, &mut tag).map_err(step("hello of the guest"))?;
+        let hello = sockets::receive_with(&ours, &mut tag).map_err(step("handshake with the guest"))?;
         if hello.count == 0 || tag[0] != b'H' {
             return Err(said_failure(&mut ours, hello.count == 1 && tag[0] == b'E'));
         }
@@ -252,7 +252,7 @@ impl Spawner {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
         let asked = self.world.furnish(descriptors, &theirs);
-        asked.map_err(|error| failure("asking the world's init", crate::sys::errno(&error)))?;
+        asked.map_err(|error| failure("asking the sandbox's init", crate::sys::errno(&error)))?;
         drop(theirs);
         let mut tag = [0; 1];
         for expected in [b'H', b'D'] {
@@ -363,7 +363,7 @@ fn failure(step: &str, errno: i32) -> SpawnError {
 fn said_failure(channel: &mut UnixStream, said: bool) -> SpawnError {
     let mut text = Vec::new();
     if said && let Err(error) = channel.take(4096).read_to_end(&mut text) {
-        debug!("a guest's last words: {error}");
+        debug!("a guest's final report: {error}");
     }
     afield_link::wire::decode(&text).unwrap_or_else(|_| died())
 }

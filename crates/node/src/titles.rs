@@ -59,7 +59,7 @@ pub fn watch(shared: &Arc<Shared>) {
             let told = tell_names(shared, guest, last)
                 .and_then(|()| last.holdings.tell(shared, guest.pid, guest.thread));
             if let Err(error) = told {
-                return debug!("telling home: {error}");
+                return debug!("notifying home: {error}");
             }
         }
     }

@@ -30,7 +30,7 @@ impl Parse for Head {
                 input.parse::<Token![,]>()?;
             }
         }
-        let version = version.ok_or_else(|| input.error("an interface has a version: `version = 1`"))?;
+        let version = version.ok_or_else(|| input.error("an interface needs a version: `version = 1`"))?;
         Ok(Self { name, version })
     }
 }
@@ -70,14 +70,20 @@ pub struct Model {
 impl Model {
     pub fn read(head: Head, item: ItemTrait) -> Result<Self> {
         if !item.generics.params.is_empty() {
-            return Err(Error::new(item.generics.span(), "an interface has no parameters"));
+            return Err(Error::new(
+                item.generics.span(),
+                "an interface cannot have parameters",
+            ));
         }
         let operations = item
             .items
             .iter()
             .map(|item| match item {
                 TraitItem::Fn(function) => Operation::read(function),
-                other => Err(Error::new(other.span(), "an interface has operations only")),
+                other => Err(Error::new(
+                    other.span(),
+                    "an interface may contain only operations",
+                )),
             })
             .collect::<Result<Vec<_>>>()?;
         Ok(Self {
@@ -119,7 +125,10 @@ impl Operation {
                 return Err(Error::new(path.span(), "not an attribute of an operation"));
             };
             if semantics.replace(Ident::new(variant, path.span())).is_some() {
-                return Err(Error::new(path.span(), "an operation has one semantics"));
+                return Err(Error::new(
+                    path.span(),
+                    "an operation takes only one semantics attribute",
+                ));
             }
             if !matches!(attribute.meta, syn::Meta::Path(_)) {
                 attribute.parse_nested_meta(|meta| {
@@ -142,10 +151,7 @@ impl Operation {
             Some(FnArg::Receiver(receiver))
                 if matches!(receiver.kind, ReceiverKind::Reference(_, _, None)) => {}
             _ => {
-                return Err(Error::new(
-                    signature.span(),
-                    "an operation has the receiver `&self`",
-                ));
+                return Err(Error::new(signature.span(), "an operation must take `&self`"));
             }
         }
         let parameters = inputs.map(Parameter::read).collect::<Result<Vec<_>>>()?;
@@ -157,7 +163,7 @@ impl Operation {
         if !replies && (later || timeout_ms.is_some()) {
             return Err(Error::new(
                 signature.span(),
-                "it has no reply, so neither a time-out nor an answer that comes later",
+                "an operation without a reply cannot have a timeout or a deferred reply",
             ));
         }
         Ok(Self {
@@ -191,10 +197,13 @@ impl Operation {
 impl Parameter {
     fn read(argument: &FnArg) -> Result<Self> {
         let FnArg::Typed(typed) = argument else {
-            return Err(Error::new(argument.span(), "a parameter has a name and a type"));
+            return Err(Error::new(argument.span(), "a parameter needs a name and a type"));
         };
         let Pat::Ident(name) = &*typed.pat else {
-            return Err(Error::new(typed.pat.span(), "a parameter has a plain name"));
+            return Err(Error::new(
+                typed.pat.span(),
+                "a parameter name must be an identifier",
+            ));
         };
         let inout = typed
             .attrs
@@ -202,11 +211,16 @@ impl Parameter {
             .any(|attribute| attribute.path().is_ident("inout"));
         let kind = match (&*typed.ty, inout) {
             (Type::Reference(reference), true) if reference.mutability.is_some() => (*reference.elem).clone(),
-            (other, true) => return Err(Error::new(other.span(), "an `#[inout]` parameter is a `&mut`")),
+            (other, true) => {
+                return Err(Error::new(
+                    other.span(),
+                    "an `#[inout]` parameter must be a `&mut`",
+                ));
+            }
             (Type::Reference(reference), false) => {
                 return Err(Error::new(
                     reference.span(),
-                    "parameters go by value, or as `#[inout]`",
+                    "parameters must be passed by value or as `#[inout]`",
                 ));
             }
             (other, false) => other.clone(),
@@ -237,5 +251,5 @@ fn milliseconds(text: &LitStr) -> Result<u64> {
         .ok()
         .zip(factor)
         .and_then(|(number, factor)| number.checked_mul(factor))
-        .ok_or_else(|| Error::new(text.span(), "a time is a number and `ms`, `s` or `min`"))
+        .ok_or_else(|| Error::new(text.span(), "expected a number followed by `ms`, `s` or `min`"))
 }

@@ -30,7 +30,7 @@ pub fn write(model: &Model) -> TokenStream {
         .map(|(number, operation)| arm(number as u16, operation));
     let about_interface = format!("The interface `{name}`, version {version}.");
     let about_client = format!("Uses a peer's [`{trait_name}`].");
-    let about_dispatch = format!("Has a [`{trait_name}`] execute what its peer asks for.");
+    let about_dispatch = format!("Dispatches a peer's requests to a [`{trait_name}`].");
     quote! {
         #[doc = #about_interface]
         #visibility const #interface: ::afield_rpc::Interface = ::afield_rpc::Interface {

@@ -50,10 +50,10 @@ pub trait Caller: Clone {
 #[derive(Debug, Error)]
 pub enum ReceiveError {
     /// Not a message.
-    #[error("unreadable message of a call")]
+    #[error("unreadable RPC message")]
     Garbled,
     /// A request that nobody may send.
-    #[error("a request that has come before, of another interface, or of no operation")]
+    #[error("duplicate request, wrong interface or unknown operation")]
     Violation,
 }
 

@@ -88,7 +88,7 @@ pub enum CallError {
         limit: Duration,
     },
     /// The server is not the one that got the call any more. It may have been executed.
-    #[error("the server has gone in the middle of the call")]
+    #[error("the server was lost during the call")]
     ServerLost,
     /// The caller took it back. It may have been executed.
     #[error("the call was cancelled")]
@@ -112,10 +112,10 @@ pub enum CallError {
     #[error("the arguments of the call cannot be marshalled")]
     Unmarshallable,
     /// The arguments are more than the transport takes at once.
-    #[error("the arguments of the call take {0} bytes, which is too much")]
+    #[error("the arguments of the call are too large ({0} bytes)")]
     TooLarge(usize),
     /// The transport did not take it.
-    #[error("the connection is at its end: {0}")]
+    #[error("the connection is closed: {0}")]
     Connection(String),
 }
 

@@ -73,9 +73,9 @@ pub enum Why {
 impl fmt::Display for Why {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Pinned => formatter.write_str("the configuration says so"),
-            Self::NoRoom => formatter.write_str("no node has room"),
-            Self::Executes => formatter.write_str("it executes other programs, which can go"),
+            Self::Pinned => formatter.write_str("set by the configuration"),
+            Self::NoRoom => formatter.write_str("no node has free capacity"),
+            Self::Executes => formatter.write_str("it executes other programs, which can be spread"),
             Self::Soonest { home, node } => write!(
                 formatter,
                 "expected {} ms at home, {} ms on the best node",

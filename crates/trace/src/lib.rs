@@ -662,14 +662,14 @@ impl Tracer {
     /// Home learns what guests have closed before it learns what the tracer has to say.
     fn settle_files(&self) {
         if let Err(error) = afield_mount::fs::settle(&self.mount) {
-            debug!("the file door: {error}");
+            debug!("the FUSE server: {error}");
         }
     }
 
     /// Takes note of whether home could be told. If the link is gone the session is about to end.
     fn tell(&self, told: Result<(), CallError>) {
         if let Err(error) = told {
-            debug!("telling home: {error}");
+            debug!("notifying home: {error}");
         }
     }
 }

@@ -115,7 +115,7 @@ impl Tracer {
             return "it has ended".to_owned();
         };
         if thread.fork.is_some() {
-            return "it makes a process".to_owned();
+            return "it is creating a process".to_owned();
         }
         match std::fs::read_to_string(format!("/proc/{tid}/syscall")) {
             Ok(call) => format!(
@@ -152,7 +152,7 @@ impl Tracer {
         if let Some(leader) = self.mount.guests.leader_of(pid)
             && let Err(error) = crate::sys::signals::kill(leader, libc::SIGKILL)
         {
-            debug!("ending what is left of {pid}: {error}");
+            debug!("cleaning up after {pid}: {error}");
         }
     }
 
@@ -178,7 +178,7 @@ impl Tracer {
         (files, closed): (&[i32], &[u32]),
     ) -> Result<Restore, String> {
         let leader = self.mount.guests.leader_of(pid);
-        let leader = leader.ok_or("it has been ended")?;
+        let leader = leader.ok_or("it was killed")?;
         let id = ThreadId {
             outer: leader,
             inner: pid,
@@ -205,7 +205,7 @@ impl Tracer {
     /// Makes its threads.
     pub fn finish_restore(&mut self, pid: u32, mut restore: Restore) -> Result<(), String> {
         let image = restore.image_mut();
-        let process = self.processes.get_mut(&pid).ok_or("it has been ended")?;
+        let process = self.processes.get_mut(&pid).ok_or("it was killed")?;
         process.priorities = self.priorities.impose(image);
         let pending = image
             .threads

@@ -63,7 +63,7 @@ impl Tracer {
             let parent = thread.pid;
             for pid in self.maker_is_gone(parent, tid) {
                 if let Err(error) = self.mount.home.deserted(pid) {
-                    debug!("telling home: {error}");
+                    debug!("notifying home: {error}");
                 }
                 self.mind(pid);
             }

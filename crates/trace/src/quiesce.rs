@@ -347,7 +347,7 @@ impl Tracer {
             return resume(tid, Resume::ToCallEnd);
         }
         if result < 0 {
-            warn!("a call that {tid} was to make: errno {}", -result);
+            warn!("a call injected into {tid}: errno {}", -result);
         }
         self.make_forced(tid, forced);
     }

@@ -45,7 +45,7 @@ impl Tracer {
         image: Image,
         renewal: &Renewal,
     ) -> Result<Restore, String> {
-        let leader = self.mount.guests.leader_of(pid).ok_or("it has been ended")?;
+        let leader = self.mount.guests.leader_of(pid).ok_or("it was killed")?;
         let renew = || {
             receive(&mut restore, leader, renewal)?;
             let close = |&number: &u32| (libc::SYS_close, [number.into(), 0, 0, 0, 0, 0]);
@@ -96,7 +96,7 @@ fn receive(restore: &mut Restore, leader: i32, renewal: &Renewal) -> Result<(), 
         memory::read(leader, control, &mut got).map_err(failed)?;
         if received != 1 || got != expected {
             return Err(format!(
-                "its descriptors from {first} on do not come ({received})"
+                "its descriptors from {first} onward did not arrive ({received})"
             ));
         }
         first = end;

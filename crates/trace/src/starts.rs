@@ -30,7 +30,7 @@ impl Handle {
         match starting {
             Some(Starting::Job(answer)) => {
                 if let Err(error) = answer.send(&result) {
-                    debug!("telling home: {error}");
+                    debug!("notifying home: {error}");
                 }
             }
             // Who waits for it may have given up.

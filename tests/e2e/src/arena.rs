@@ -617,7 +617,7 @@ impl Arena {
         let mut report = Vec::new();
         if !left.is_empty() {
             report.push(format!(
-                "left by a node that was told to end:\n{}",
+                "left by a node that was asked to exit:\n{}",
                 self.watch.describe()
             ));
             left.iter().for_each(Process::kill);
@@ -668,7 +668,7 @@ impl Arena {
         let log = fs::read_to_string(self.runtime().join("agent.log")).unwrap_or_default();
         let held_up = log
             .lines()
-            .filter(|line| line.contains("waited for that in vain"));
+            .filter(|line| line.contains("requests timed out waiting for it"));
         report.extend(held_up.map(str::to_owned));
         report
     }

@@ -134,7 +134,7 @@ impl Terminal {
         let found = self.watch.until_some(BOUND, awaits);
         assert!(
             found.is_some(),
-            "nobody waits for keys:\n{}",
+            "no process waits for keys:\n{}",
             self.watch.describe()
         );
     }

@@ -320,12 +320,12 @@ fn unable(site: &Site) {
     site.write("known", &known);
     let key = fs::read_to_string(site.arena.work().join("key.pub")).unwrap();
     site.write("key.pub", "");
-    refused(&["ssh could not log in without a question", "ssh-add"]);
+    refused(&["ssh could not log in without prompting", "ssh-add"]);
     site.write("key.pub", &key);
     // A folder in whose place there is a file.
     let cache = site.arena.work().join("cache/afield");
     fs::write(&cache, "").unwrap();
-    refused(&["cache/afield cannot be made or written to", "XDG_CACHE_HOME"]);
+    refused(&["cache/afield cannot be created or written", "XDG_CACHE_HOME"]);
     fs::remove_file(&cache).unwrap();
     // A machine of another kind.
     let uname = site.arena.work().join("tools/uname");
@@ -349,7 +349,7 @@ fn unable(site: &Site) {
         .unwrap();
     fs::remove_dir_all(folder.path()).unwrap();
     fs::write(folder.path(), "").unwrap();
-    refused(&["it could not begin there", "remove it"]);
+    refused(&["it failed to start there", "remove it"]);
     fs::remove_file(folder.path()).unwrap();
     let mut job = site.job(&["true"]);
     job.environment.push(("PATH".into(), "/nonexistent".into()));
@@ -467,7 +467,7 @@ fn cut(site: &Site) {
         before.kill();
         let until = Instant::now() + Duration::from_secs(30);
         while the_ssh(site).is_none_or(|ssh| ssh.pid == before.pid) {
-            assert!(Instant::now() < until, "nobody logs in again");
+            assert!(Instant::now() < until, "there is no second login");
             std::thread::sleep(Duration::from_millis(5));
         }
         site.write(&format!("go{number}"), "");
@@ -522,12 +522,12 @@ poor_machines! {
     other_device_there: "mount --bind /dev/null /dev/fuse", ["/dev/fuse", "FUSE"];
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
-    no_room_there: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no room", "XDG_CACHE_HOME"];
+    no_room_there: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
     /// Room for the program, but not for what it makes: its directory's first file, its daemon's first words, the session's entry.
-    no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it could not begin there", "No space left"];
-    no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it could not begin there", "No space left"];
+    no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
+    no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];
-    read_only_there: "mount -t tmpfs -o ro none cache", ["cannot be made or written to", "XDG_CACHE_HOME"];
+    read_only_there: "mount -t tmpfs -o ro none cache", ["cannot be created or written", "XDG_CACHE_HOME"];
 }
 
 /// Root's own could only be forbidden for the whole machine.

@@ -68,7 +68,7 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
 }
 
 /// How often messages have ceased to pass home.
-const TIMES: &str = "$AFIELD log | grep -c 'do not pass home'";
+const TIMES: &str = "$AFIELD log | grep -c 'bypass home'";
 
 #[test]
 fn programs_on_one_node_exchange_messages_without_home() {
@@ -127,7 +127,7 @@ fn times(arena: &Arena) -> u32 {
 
 /// Exchanges messages until they do not pass home.
 const UNTIL_DIRECT: &str = r#"
-    count() { $AFIELD log | grep -c 'do not pass home'; }
+    count() { $AFIELD log | grep -c 'bypass home'; }
     before=$(count); rm -f enough; use="python3 circuits.py $($AFIELD mail open direct)"
     $ON1 $use echo 0 & $ON2 $use ask 0 & until [ "$(count)" -gt "$before" ]; do sleep 0.05; done
     touch enough; wait"#;
@@ -231,7 +231,7 @@ fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
         await 1; go $caller node3; await 2; go $server node2; await 3; go $caller node2
         await 4; go $server node3; await 5; go $caller node3; await 6; go $server node2; await 7
         $AFIELD log | awk '
-            /pass home again/ {{ count = 0 }} /message [0-9]+ from moved/ {{ count++ }} /do not pass home/ {{ last = count }}
+            /through home again/ {{ count = 0 }} /message [0-9]+ from moved/ {{ count++ }} /bypass home/ {{ last = count }}
             END {{ print last < 60 ? "soon" : last }}'
         touch enough; wait"#
         ),
@@ -254,7 +254,7 @@ fn messages_arrive_in_order_while_their_reader_moves() {
         use="python3 circuits.py $($AFIELD mail open box)"
         PAUSE=0.01 $AFIELD run --stay --on node2 -- $use send 600 &
         $NODE1 $use receive 600 0 & reader=$!
-        until $AFIELD log | grep -q 'do not pass home'; do sleep 0.05; done
+        until $AFIELD log | grep -q 'bypass home'; do sleep 0.05; done
         for node in node2 node3; do $AFIELD move $reader $node > moved 2>&1 || cat moved; done
         wait"#,
     );

@@ -279,7 +279,7 @@ fn mail(mode: Mode) {
     );
     assert_eq!(
         printed,
-        "1failed: 3\n2\n3\n4\n5\nempty: 1\n42\nafield: mailbox sums: nobody receives there\nnobody: 1\n"
+        "1failed: 3\n2\n3\n4\n5\nempty: 1\n42\nafield: mailbox sums: the mailbox has no receiver\nnobody: 1\n"
     );
     arena.expect_clean();
 }

@@ -124,7 +124,7 @@ fn changes(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     let file = arena.work().join("file");
-    std::fs::write(&file, vec![1; FILE_BYTES as usize]).expect("there is room");
+    std::fs::write(&file, vec![1; FILE_BYTES as usize]).expect("there is free capacity");
     for round in 0..rounds(2, 12) {
         let mut job = arena.start(&arena.afield_script(
             "look() { while :; do cat file > /dev/null; done; }; cat file | wc -c; look & look",

@@ -196,13 +196,13 @@ fn frozen(mode: Mode) {
         if guest.ticks() == before {
             break;
         }
-        assert!(Instant::now() < until, "the guest goes on computing");
+        assert!(Instant::now() < until, "the guest keeps computing");
     }
     arena.start_relay(&[]);
     let before = guest.ticks();
     let until = Instant::now() + 20 * second;
     while guest.ticks() == before {
-        assert!(Instant::now() < until, "the guest does not go on");
+        assert!(Instant::now() < until, "the guest does not resume");
         std::thread::sleep(second / 10);
     }
     assert_eq!(resumed(&arena), [""; 0]);

@@ -60,7 +60,7 @@ far_cases! {
     .tools(&["python3"]);
 }
 
-const COUNT_MOVED: &str = r#"if [ "$AF" = "$far" ]; then echo 3; else "${AF%% run*}" move $p $far --tree 2>&1 | grep -c 'has moved from home'; fi"#;
+const COUNT_MOVED: &str = r#"if [ "$AF" = "$far" ]; then echo 3; else "${AF%% run*}" move $p $far --tree 2>&1 | grep -c '^moved [0-9]* from home'; fi"#;
 
 const BUSY: &str = r#"echo begun; while [ ! -e enough ]; do x=$(echo word | cat); [ "$x" = word ] || echo "$x"; ls > list; done; rm list; echo ended"#;
 

@@ -277,7 +277,7 @@ fn connections(mode: Mode) {
     let session = sessions
         .iter()
         .find(|process| process.is_init())
-        .expect("the job has a world");
+        .expect("the job has a sandbox");
     session.kill();
     let outcome = peer.wait();
     outcome.expect_exit(0);

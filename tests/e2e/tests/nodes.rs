@@ -112,7 +112,7 @@ fn a_drained_node_ends_after_its_guests() {
     let refused = arena.run(&arena.afield_script("true"));
     refused.expect_exit(125);
     assert!(
-        refused.message().contains("takes no new programs"),
+        refused.message().contains("no new programs"),
         "{}",
         refused.message()
     );
@@ -137,7 +137,7 @@ fn a_drained_node_ends_after_its_guests() {
     let removed = waiting.wait();
     removed.expect_exit(125);
     assert!(
-        removed.message().contains("taken out of the queue"),
+        removed.message().contains("removed from the queue"),
         "{}",
         removed.message()
     );
@@ -182,7 +182,7 @@ fn a_queued_job_begins_when_there_is_room() {
     let second = second.wait();
     second.expect_exit(4);
     assert!(
-        second.message().contains("number 1 of 1 in the queue"),
+        second.message().contains("queued (position 1 of 1)"),
         "{}",
         second.message()
     );

@@ -130,7 +130,7 @@ fn farewell(mode: Mode) {
         .write(true)
         .open(arena.work().join("go"))
         .expect("made before");
-    go.write_all(b"goes on\n").expect("there is room");
+    go.write_all(b"goes on\n").expect("there is free capacity");
     let outcome = other.wait();
     outcome.expect_exit(6);
     assert_eq!(outcome.output(), "ready\ngoes on\n");

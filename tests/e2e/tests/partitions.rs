@@ -78,11 +78,11 @@ fn heals(mode: Mode) {
         if now == before {
             break;
         }
-        assert!(Instant::now() < until, "guests go on: {before:?}, {now:?}");
+        assert!(Instant::now() < until, "guests keep running: {before:?}, {now:?}");
         before = now;
     }
     std::thread::sleep(SECOND);
-    assert_eq!(done(), before, "guests go on after they were frozen");
+    assert_eq!(done(), before, "guests keep running after they were frozen");
 
     arena.set_cable(true);
     let until = Instant::now() + NOTICED_MAX;
@@ -93,7 +93,7 @@ fn heals(mode: Mode) {
         }
         assert!(
             Instant::now() < until,
-            "guests do not go on: {before:?}, {now:?}\n{}",
+            "guests do not resume: {before:?}, {now:?}\n{}",
             arena.watch().describe()
         );
         std::thread::sleep(SECOND / 100);

@@ -46,7 +46,7 @@ fn refused(mode: Mode) {
     assert_eq!(outcome.output(), expected);
     let message = outcome.message();
     for row in &rows {
-        let told = format!(": {} is not possible afield, it fails with ", row.name);
+        let told = format!(": {} is not supported on a node and fails with ", row.name);
         assert_eq!(message.matches(&told).count(), 1, "{}: {message}", row.name);
     }
     assert_eq!(message.lines().count(), rows.len(), "{message}");
@@ -131,7 +131,7 @@ fn tools(mode: Mode) {
         outcome.expect_exit(status);
         let message = outcome.message() + &outcome.output();
         assert!(without_notices(&message).contains(says), "{script}: {message}");
-        let told = format!(": {call} is not possible afield, it fails with ");
+        let told = format!(": {call} is not supported on a node and fails with ");
         let count = message.matches(&told).count();
         assert_eq!(count, usize::from(!call.is_empty()), "{script}: {message}");
     }

@@ -160,7 +160,7 @@ fn signals(mode: Mode) {
     killed.wait().expect_signal(9);
     let deadline = Instant::now() + BOUND;
     while json(&arena, &["ps", "--json"]) != Value::Array(Vec::new()) {
-        assert!(Instant::now() < deadline, "it goes on");
+        assert!(Instant::now() < deadline, "it continues");
         std::thread::sleep(Duration::from_millis(20));
     }
     arena.expect_clean();
@@ -244,7 +244,7 @@ read line; echo "read $line"; exit 7"#;
     };
     until(&arena, &|| {
         let log = arena.run(&arena.afield(&["log"]));
-        log.output().contains("the next such job begins at home")
+        log.output().contains("the next similar job starts at home")
     });
 
     arena.prepare("diff -r native far; rm -r far/in enough");

@@ -60,7 +60,7 @@ if [ -z "$AF" ]; then
     sed -i '/^sendmsg/s/: 1$/: EOPNOTSUPP/' given
 fi
 for what in {reasons}; do
-    [ -z "$AF" ] || grep -q "sendmsg is not possible afield, it fails with EOPNOTSUPP: .*$what" told || cat told
+    [ -z "$AF" ] || grep -q "sendmsg is not supported on a node and fails with EOPNOTSUPP: .*$what" told || cat told
 done
 rm told
 cat given"#
@@ -202,7 +202,7 @@ user_cases! {
     watches_entrusted: entrusting("watches");
     child_entrusted: entrusting("child");
     /// What cannot be passed stays as it is, and the user is told why. Natively it can.
-    refused_to_be_entrusted: refusing("entrusting", "'what an epoll instance watches is' 'an epoll instance watches'");
+    refused_to_be_entrusted: refusing("entrusting", "'an object watched by epoll is' 'its epoll registration'");
     common_memory_of_home: common("", "$AF", "plain");
     common_memory_of_guests: common("$AF", "$AF", "plain");
     common_memory_of_a_guest: common("$AF", "", "plain");
@@ -210,7 +210,7 @@ user_cases! {
     common_memory_without_descriptors: common("$AF", "", "closed");
     common_memory_of_a_family: common("$AF", "", "family");
     common_memory_of_a_family_at_home: common("", "$AF", "family");
-    common_memory_refused: refusing("common", "'no descriptor of it any more'");
+    common_memory_refused: refusing("common", "'maps it without a descriptor'");
     python_pipe_entrusted: python_handing(PYTHON);
     pair_entrusted: pairing("stream");
     pair_entrusted_with_both_ends: pairing("both");
@@ -223,7 +223,7 @@ user_cases! {
     pair_entrusted_while_others_send: pairing("streaming");
     pair_entrusted_and_watched: pairing("watched");
     pair_entrusted_for_descriptors: pairing("passing");
-    pair_refused_to_be_entrusted: refusing("pairing", "'credentials' 'out-of-band data' 'does not show all messages' 'has lost the other' 'nobody has received yet'");
+    pair_refused_to_be_entrusted: refusing("pairing", "'credentials' 'out-of-band data' 'does not expose all queued messages' 'its peer is closed' 'in-flight descriptors'");
     python_pair_entrusted: python_handing(PYTHON_PAIR);
     offsets_handed_on: handing("$AF", "$AF", "offsets");
     offsets_handed_home: handing("$AF", "", "offsets");

@@ -177,7 +177,7 @@ fn modes(arena: &mut Arena) {
 fn writable(arena: &mut Arena) {
     let path = arena.node_config().join("afield/authorized_homes");
     set_mode(&path, 0o666);
-    refused(&run(arena, "true"), &["cannot tell whom it admits"]);
+    refused(&run(arena, "true"), &["cannot read its list of admitted homes"]);
     refused(
         &arena.run(&arena.afield_at_node(&["node", "--listen", "127.0.0.1:0"])),
         &[path.to_str().unwrap(), "chmod go-w"],
@@ -193,10 +193,12 @@ fn writable(arena: &mut Arena) {
 fn mistaken(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("# homes\n\ncpu=1 {key} the home\n{key}\n"));
-    refused(&run(arena, "true"), &["authorized_homes:3: no option `cpu`"]);
+    refused(&run(arena, "true"), &["authorized_homes:3: unknown option `cpu`"]);
     let listed = arena.run(&arena.afield_at_node(&["trust", "list"]));
     assert!(
-        listed.output().contains("authorized_homes:3: no option `cpu`"),
+        listed
+            .output()
+            .contains("authorized_homes:3: unknown option `cpu`"),
         "{}",
         listed.output()
     );
@@ -209,10 +211,7 @@ fn counted(arena: &mut Arena) {
     let script = "sleep 1000 & sleep 1000 & echo two; (true) || echo refused; kill %1; wait %1; (true) && echo one more; kill %2";
     let outcome = run(arena, script);
     let message = outcome.message();
-    assert!(
-        message.contains("no more than 3 guests of this home"),
-        "{message}"
-    );
+    assert!(message.contains("at most 3 guests from this home"), "{message}");
     assert!(outcome.output().starts_with("two\n"), "{}", outcome.output());
     // Counted over jobs, and given back by those that have ended.
     let mut jobs: Vec<_> = (0..3)
@@ -222,7 +221,7 @@ fn counted(arena: &mut Arena) {
             job
         })
         .collect();
-    refused(&run(arena, "true"), &["no more than 3 guests"]);
+    refused(&run(arena, "true"), &["at most 3 guests"]);
     let ended = jobs.pop().unwrap();
     kill(ended.pid());
     ended.wait();
@@ -296,7 +295,7 @@ fn memory(arena: &mut Arena) {
     let outcome = run(arena, script);
     assert_eq!(outcome.output(), "137\n0\n", "{}", outcome.message());
     assert!(
-        outcome.message().contains("guests may have 80 MiB"),
+        outcome.message().contains("guests are limited to 80 MiB"),
         "{}",
         outcome.message()
     );
@@ -308,7 +307,7 @@ fn asked(arena: &mut Arena) {
     let trusted = arena.config().join("afield/trusted_nodes");
     fs::remove_file(&trusted).unwrap();
     let ask = arena.afield(&["trust", "add", "there", &address, "--ask"]);
-    refused(&arena.run(&ask), &["no terminal", "afield key"]);
+    refused(&arena.run(&ask), &["not a terminal", "afield key"]);
     for (answer, code) in [("no\r", 125), ("\r", 125), ("yes\r", 0)] {
         assert!(!trusted.exists());
         let terminal = arena.open_terminal(&ask, &arena.work(), (24, 100));
@@ -337,7 +336,7 @@ fn commands(arena: &mut Arena) {
     );
     refused(
         &at_home(&["trust", "add", "home", &address, KEY]),
-        &["meaning of its own"],
+        &["the name is reserved"],
     );
     refused(&at_home(&["trust", "add", "x", "nowhere", KEY]), &["HOST:PORT"]);
     refused(
@@ -373,7 +372,7 @@ fn commands(arena: &mut Arena) {
         "guests=9,hours=00:00-24:00",
     ])
     .expect_exit(0);
-    refused(&at_node(&["trust", "admit", &home]), &["stands in"]);
+    refused(&at_node(&["trust", "admit", &home]), &["already listed in"]);
     let listed = at_node(&["trust", "list"]).output();
     assert_eq!(
         listed,
@@ -502,7 +501,7 @@ fn key_of_a_node_that_says_nothing() {
     arena.trust(&address, KEY);
     let since = Instant::now();
     let job: Job = arena.afield(&["run", "--on", &address, "true"]);
-    refused(&arena.run(&job), &[&address, "not finished in time"]);
+    refused(&arena.run(&job), &[&address, "timed out"]);
     assert!(since.elapsed() < Duration::from_secs(20), "{:?}", since.elapsed());
     arena.expect_clean();
 }

@@ -29,7 +29,7 @@ rows! {
     IDS: CARRIED, "real, effective, saved and file-system ids, and supplementary groups",
         "more than one user or group needs a node that runs as root or has subordinate ids";
     CAPABILITIES: CARRIED, "capability sets, a bounding set and securebits", "";
-    PRIVILEGES_LOST_ON_EXEC: [Refused, Carried, Refused], "capabilities or ids that `execve` would remove for good",
+    PRIVILEGES_LOST_ON_EXEC: [Refused, Carried, Refused], "capabilities or ids that `execve` would remove permanently",
         "it can move from or to home once it has dropped them";
     THREAD_CREDENTIALS: REFUSED, "threads with different credentials", "";
     NO_NEW_PRIVILEGES: CARRIED, "`PR_SET_NO_NEW_PRIVS` or `PR_SET_KEEPCAPS`", "";

@@ -10,6 +10,6 @@ rows! {
     LOCKED_MEMORY_FILE: REFUSED, "a lock on a mapped memfd", "move it after it has released the lock";
     POSIX_OBJECT: CARRIED, "a POSIX semaphore or shared memory object", "its users move as a group, with their descendants if it still has a name";
     SYSTEM_V: REFUSED, "a System V IPC object", "start it where it is to run; `ipcrm` removes an object that is no longer needed";
-    ADDRESS_SPACE: REFUSED, "its whole address space in common with another process (`CLONE_VM`)", "move it after that process has ended";
+    ADDRESS_SPACE: REFUSED, "an address space shared with another process (`CLONE_VM`)", "move it after that process has ended";
     SHARED_MUTEX: CARRIED, "a locked robust mutex in shared memory", "";
 }

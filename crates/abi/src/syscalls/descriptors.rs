@@ -36,18 +36,17 @@ const ADDRESS_ROOM: Len = Pointee { index: 2, max: 128 };
 /// Longest socket option.
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 
-const PRIVATE: &str = "on private sockets the node's";
+const PRIVATE: &str = "on the node for private sockets";
 /// Home would know nothing of the address.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
-const MESSAGES: &str = "on home's sockets by the deputy, on private ones the node's";
-const OPTIONS: &str = "on private sockets the node's; options whose value has pointers fail with ENOPROTOOPT, but for packet filters";
-const TIMERS: &str = "on timers created on a node, the node's";
+const MESSAGES: &str = "by the deputy for home's sockets, on the node for private ones";
+const OPTIONS: &str = "on the node for private sockets; options that contain pointers fail with ENOPROTOOPT, except packet filters";
+const TIMERS: &str = "on the node for timers created there";
 const PIPES: &str = "on a pipe of home, the process continues at home";
-const DUPLICATES: &str = "noted, so that the last descriptor's closing is known";
+const DUPLICATES: &str = "tracked to detect when the last descriptor is closed";
 
 /// Why making a signal descriptor is an event.
-const SIGNALS: &str =
-    "the node's; from then on the process's reads are looked at, to put right who sent a signal";
+const SIGNALS: &str = "on the node; the process's later reads are intercepted to correct the signal's sender";
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::READ, File).interrupted(Restart),
@@ -63,11 +62,11 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SENDFILE, Event(Notify))
         .handler(Handler::Splice)
         .interrupted(Restart)
-        .note("what has no size, as files of `/proc`, does not go through the node's cache"),
+        .note("files without a size, such as those in `/proc`, bypass the node's cache"),
     call(nr::SPLICE, Event(Notify))
         .handler(Handler::Splice)
         .interrupted(Restart)
-        .note("what comes from a home object does not go through the node's cache"),
+        .note("data from a home object bypasses the node's cache"),
     call(nr::TEE, Event(Notify))
         .handler(Handler::Pipe)
         .note(PIPES)
@@ -107,19 +106,19 @@ pub(super) const ROWS: &[Row] = &[
                 1,
                 Any(OWNER_COMMANDS),
                 Event(Notify),
-                "cmd is about the receiver of signals",
+                "cmd concerns signal-driven I/O",
             ),
             rule(
                 1,
                 Any(&[libc::F_ADD_SEALS as u32, libc::F_GET_SEALS as u32]),
                 Event(Notify),
-                "cmd is about seals",
+                "cmd gets or adds seals",
             ),
             rule(
                 1,
                 Any(&[libc::F_SETPIPE_SZ as u32, libc::F_GETPIPE_SZ as u32]),
                 Event(Notify),
-                "cmd is about a pipe's capacity",
+                "cmd gets or sets a pipe's capacity",
             ),
             rule(
                 1,
@@ -134,7 +133,7 @@ pub(super) const ROWS: &[Row] = &[
                 "cmd is F_SETLEASE",
             ),
         ])
-        .note("locks are home's; open-file flags of home objects are passed on"),
+        .note("locks are held at home; status flags of home objects are forwarded"),
     call(nr::IOCTL, File)
         .handler(Handler::DeviceControl)
         .interrupted(Restart)
@@ -163,7 +162,7 @@ pub(super) const ROWS: &[Row] = &[
             .shaped([String, Value, In(Fixed(28))]),
         ])
         .opens(Some(2), false)
-        .note("on home objects by the deputy; a privileged user's flags of files by the deputy"),
+        .note("by the deputy for home objects, and for inode flags that a privileged user sets"),
     call(nr::POLL, Node).interrupted(NoHandler),
     call(nr::PPOLL, Node).interrupted(NoHandler),
     call(nr::SELECT, Node).interrupted(NoHandler),
@@ -207,7 +206,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SOCKET, Home)
         .shaped([Value, Value, Value])
         .opens(Some(1), false)
-        .note("sockets are home's"),
+        .note("sockets are created at home"),
     call(nr::BIND, Home).shaped([Fd, In(ADDRESS), Value]).note(PAIR),
     call(nr::CONNECT, Home)
         .interrupted(Restart)
@@ -294,7 +293,7 @@ pub(super) const ROWS: &[Row] = &[
         .impatient(3, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::IO_URING_SETUP, Never(libc::ENOSYS))
-        .note("its calls would pass the filter by; programs fall back"),
+        .note("its operations would bypass the filter; programs fall back"),
     call(nr::IO_URING_ENTER, Never(libc::ENOSYS)).note("as `io_uring_setup`"),
     call(nr::IO_URING_REGISTER, Never(libc::ENOSYS)).note("as `io_uring_setup`"),
 ];

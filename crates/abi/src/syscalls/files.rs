@@ -9,13 +9,12 @@ use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
 /// Why extended attributes are an event.
-const LISTS: &str =
-    "access lists and what only privileged users may set by the deputy, the others by the file door";
+const LISTS: &str = "ACLs and privileged attributes are set by the deputy, others through the FUSE server";
 
 /// The bit of a mode that devices have, and no other file that can be made with it.
 const DEVICE: u32 = libc::S_IFCHR;
 /// When it is set.
-const IS_DEVICE: &str = "mode is a device's";
+const IS_DEVICE: &str = "mode specifies a device";
 /// Why that is an event.
 const DEVICES: &str = "FIFOs, sockets and regular files; devices by the deputy";
 
@@ -29,8 +28,7 @@ const ATTRIBUTE: Len = Argument {
 /// What becomes of links in `/proc`.
 const LINKS: &str = "descriptors of home objects show the objects' names";
 
-const FANOTIFY: &str =
-    "what it reports comes with descriptors of home's files; as on a kernel built without it";
+const FANOTIFY: &str = "its events carry descriptors of home's files; as on a kernel built without it";
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::OPEN, File).interrupted(Restart),
@@ -62,7 +60,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::FACCESSAT2, File),
     call(nr::FLOCK, Event(Trace))
         .interrupted(Restart)
-        .note("locks are home's"),
+        .note("locks are held at home"),
     call(nr::FSYNC, File),
     call(nr::FDATASYNC, File),
     call(nr::SYNC_FILE_RANGE, File),
@@ -75,7 +73,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::FALLOCATE, File).interrupted(Fails),
     call(nr::COPY_FILE_RANGE, Event(Notify))
         .handler(Handler::Copy)
-        .note("between files of home; fails with EINVAL on what has no offset, as natively"),
+        .note("between files of home; fails with EINVAL on unseekable files, as natively"),
     call(nr::FADVISE64, File),
     call(nr::READAHEAD, File),
     call(nr::GETDENTS, File),
@@ -90,14 +88,14 @@ pub(super) const ROWS: &[Row] = &[
             }),
             Value,
         ])
-        .note("asked only where the names on the way are not relied on"),
-    call(nr::CHDIR, File).note("the deputy changes, too"),
+        .note("forwarded only if the cached path components may be stale"),
+    call(nr::CHDIR, File).note("also applied to the deputy"),
     call(nr::FCHDIR, Event(Notify))
         .handler(Handler::Directory)
-        .note("the deputy changes, too; in `/proc/PID/fd` links are looked at"),
+        .note("also applied to the deputy; in `/proc/PID/fd`, reading links is intercepted"),
     call(nr::CHROOT, Both)
         .shaped([String])
-        .note("the deputy changes, too, if home's kernel lets it"),
+        .note("also applied to the deputy, if home's kernel permits it"),
     call(nr::RENAME, File),
     call(nr::RENAMEAT, File),
     call(nr::RENAMEAT2, File),
@@ -117,7 +115,7 @@ pub(super) const ROWS: &[Row] = &[
             0,
             Equal(libc::AT_FDCWD as u32),
             File,
-            "no directory's descriptor is given",
+            "no directory descriptor is given",
         )])
         .note(LINKS),
     call(nr::MKNOD, File)
@@ -191,12 +189,11 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::EXECVEAT, File),
     call(nr::UMASK, Both)
         .shaped([Value])
-        .note("the node's kernel tells it with what it asks home"),
-    call(nr::USTAT, Never(libc::ENOSYS)).note("device numbers are home's; nothing in use calls it"),
-    call(nr::SYSFS, Never(libc::ENOSYS)).note("a list of home's file systems; nothing in use calls it"),
-    call(nr::NAME_TO_HANDLE_AT, Never(libc::EOPNOTSUPP)).note(
-        "a node's handle means nothing at home; programs take the answer of a file system without handles",
-    ),
+        .note("the node's kernel includes it in file requests to home"),
+    call(nr::USTAT, Never(libc::ENOSYS)).note("device numbers are home's; obsolete"),
+    call(nr::SYSFS, Never(libc::ENOSYS)).note("lists home's file system types; obsolete"),
+    call(nr::NAME_TO_HANDLE_AT, Never(libc::EOPNOTSUPP))
+        .note("a node's handle is not valid at home; as on a file system without handles"),
     call(nr::OPEN_BY_HANDLE_AT, Never(libc::EPERM)).note("as for any ordinary user"),
     call(nr::INOTIFY_INIT, Home).opens(None, false),
     call(nr::INOTIFY_INIT1, Home)

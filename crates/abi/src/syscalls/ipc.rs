@@ -6,7 +6,7 @@ use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
-const SHARED: &str = "shared among the guests of one world";
+const SHARED: &str = "shared among the guests of one sandbox";
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::SHMGET, Node)
@@ -25,7 +25,7 @@ pub(super) const ROWS: &[Row] = &[
                 "flags have IPC_CREAT",
             ),
         ])
-        .note("shared among the guests of one world; has a number that no segment of home has"),
+        .note("shared among the guests of one sandbox; ids do not collide with home's segments"),
     call(nr::SHMAT, Node).note(SHARED),
     call(nr::SHMCTL, Node).note(SHARED),
     call(nr::SHMDT, Node).note(SHARED),

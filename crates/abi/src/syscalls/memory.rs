@@ -6,7 +6,7 @@ use super::Restart::Restart;
 use super::Test::{Equal, MaskClear, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
-const LOCKED: &str = "root's programs go on at home to lock more than the limit";
+const LOCKED: &str = "root's programs continue at home to lock more than the limit";
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::MMAP, Event(Notify)).handler(Handler::Mapping)
@@ -14,10 +14,10 @@ pub(super) const ROWS: &[Row] = &[
             rule(3, MaskSet(libc::MAP_LOCKED as u32), Event(Notify), "locked"),
             rule(3, MaskSet(libc::MAP_ANONYMOUS as u32), Node, "anonymous"),
             // So programs try whether something without a size can be mapped, and read it if not. A file system cannot refuse that.
-            rule(1, Equal(1), Event(Notify), "of one byte"),
+            rule(1, Equal(1), Event(Notify), "length is 1"),
             rule(3, MaskClear(libc::MAP_SHARED as u32), Node, "private"),
         ])
-        .note("pages of home's files come through the file door; what is stored into a shared file is sent ahead of whatever tells of it"),
+        .note("home's files are paged in through the FUSE server; stores to a shared mapping are written back before any operation that could reveal them"),
     call(nr::MPROTECT, Node),
     call(nr::MUNMAP, Node),
     call(nr::BRK, Node),
@@ -33,8 +33,8 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::REMAP_FILE_PAGES, Node),
     call(nr::PROCESS_MADVISE, Node),
     call(nr::PROCESS_MRELEASE, Node),
-    call(nr::PROCESS_VM_READV, Node).note("between guests of one world"),
-    call(nr::PROCESS_VM_WRITEV, Node).note("between guests of one world"),
+    call(nr::PROCESS_VM_READV, Node).note("between guests of one sandbox"),
+    call(nr::PROCESS_VM_WRITEV, Node).note("between guests of one sandbox"),
     call(nr::MEMFD_CREATE, Node),
     call(nr::MEMFD_SECRET, Node),
     call(nr::MSEAL, Node),
@@ -61,5 +61,5 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::ARCH_PRCTL, Node),
     call(nr::MODIFY_LDT, Node),
     call(nr::USERFAULTFD, Never(libc::ENOSYS))
-        .note("it hands out control over page faults, which are the file door's"),
+        .note("it would take over page faults that the FUSE server handles"),
 ];

@@ -539,27 +539,26 @@ pub fn markdown() -> String {
     text
 }
 
-const MARKDOWN_HEAD: &str = "\
-# System calls
+const MARKDOWN_HEAD: &str = "# System calls
 
 Where each system call of a guest is executed. This page is generated from the table in `crates/abi/src/syscalls` by
-`afield syscalls --markdown`; a test holds the two equal.
+`afield syscalls --markdown`; a test checks that they match.
 
 | class | meaning |
 |---|---|
 | node | executed by the node's kernel, at native speed |
-| file | executed by the node's kernel on home's files, through the file door |
+| file | executed by the node's kernel on home's files, through the FUSE server |
 | home | executed at home by the deputy |
 | both | executed at home by the deputy, and if that succeeds on the node as well |
 | event | afield itself takes part: in the tracer, or in the session (notify) |
-| never | not possible afield: fails with the errno given, and `afield run -v` names it once. A process that may mount, make namespaces, or use `bpf` or `perf` at home is taken there for that call, unless it was started with `--stay` |
+| never | not supported on a node: fails with the errno given, and `afield run -v` names it once. A process that may mount, make namespaces, or use `bpf` or `perf` at home is taken there for that call, unless it was started with `--stay` |
 
 Calls that are not listed fail with `ENOSYS`, as on a kernel without them.
 
-| interrupted | a signal that comes while the call waits |
+| interrupted | a signal that arrives while the call blocks |
 |---|---|
 | no | never ends it |
-| `SA_RESTART` | ends it with `EINTR` if its handler is without that flag; otherwise the call is made again |
+| `SA_RESTART` | ends it with `EINTR` if its handler lacks that flag; otherwise the call is restarted |
 | by handlers | ends it with `EINTR` if it has a handler |
 | `EINTR` | ends it with `EINTR` |
 

@@ -46,15 +46,21 @@ pub(super) const ROWS: &[Row] = &[
                 "flags have CLONE_THREAD",
             ),
         ])
-        .note("threads are the node's"),
-    call(nr::CLONE3, Event(Trace)).note("threads go on to the node's kernel"),
+        .note("threads are created on the node"),
+    call(nr::CLONE3, Event(Trace)).note("the node's kernel creates threads"),
     call(nr::EXIT, Node),
     call(nr::EXIT_GROUP, Node),
-    call(nr::WAIT4, Home).handler(Handler::Wait).interrupted(Restart).impatient(2, libc::WNOHANG)
+    call(nr::WAIT4, Home)
+        .handler(Handler::Wait)
+        .interrupted(Restart)
+        .impatient(2, libc::WNOHANG)
         // Status and usage are written only if a child is reported.
         .shaped([Value, InOut(Fixed(4)), Value, InOut(Fixed(RUSAGE_BYTES))])
         .blocks(),
-    call(nr::WAITID, Home).handler(Handler::Wait).interrupted(Restart).impatient(3, libc::WNOHANG)
+    call(nr::WAITID, Home)
+        .handler(Handler::Wait)
+        .interrupted(Restart)
+        .impatient(3, libc::WNOHANG)
         // Padding of the information is left alone.
         .shaped([
             Value,
@@ -63,15 +69,17 @@ pub(super) const ROWS: &[Row] = &[
             Value,
             InOut(Fixed(RUSAGE_BYTES)),
         ])
-        .rules(&[rule(0, Equal(P_PIDFD), Home, "idtype is P_PIDFD").shaped([
-            Value,
-            Fd,
-            InOut(Fixed(SIGINFO_BYTES)),
-            Value,
-            InOut(Fixed(RUSAGE_BYTES)),
-        ]).interrupted(Restart)])
+        .rules(&[rule(0, Equal(P_PIDFD), Home, "idtype is P_PIDFD")
+            .shaped([
+                Value,
+                Fd,
+                InOut(Fixed(SIGINFO_BYTES)),
+                Value,
+                InOut(Fixed(RUSAGE_BYTES)),
+            ])
+            .interrupted(Restart)])
         .blocks()
-        .note("a process descriptor of the node's (`CLONE_PIDFD`) is turned into its pid there"),
+        .note("a pidfd created on the node (`CLONE_PIDFD`) is translated to its pid there"),
     call(nr::GETPID, Node).note("the same number at home and on the node"),
     call(nr::GETTID, Node),
     call(nr::SET_TID_ADDRESS, Node),
@@ -82,16 +90,20 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SETSID, Home),
     // The third is the session's own: the target has executed a program.
     call(nr::VHANGUP, Home).note("the terminal is home's"),
-    call(nr::SETPGID, Home).handler(Handler::ProcessGroup).shaped([Value, Value, Value]),
-    call(nr::PIDFD_OPEN, Home).handler(Handler::ProcessDescriptor)
+    call(nr::SETPGID, Home)
+        .handler(Handler::ProcessGroup)
+        .shaped([Value, Value, Value]),
+    call(nr::PIDFD_OPEN, Home)
+        .handler(Handler::ProcessDescriptor)
         .shaped([Value, Value])
         .opens(Some(1), true),
     call(nr::PIDFD_SEND_SIGNAL, Home)
         .shaped([Fd, Value, In(Fixed(SIGINFO_BYTES)), Value])
-        .note("by a process descriptor of the node's (`CLONE_PIDFD`) the node's kernel"),
-    call(nr::PIDFD_GETFD, Never(libc::EPERM)).note("as where tracing is restricted"),
+        .note("by the node's kernel for a pidfd created there (`CLONE_PIDFD`)"),
+    call(nr::PIDFD_GETFD, Never(libc::EPERM)).note("as on a system that restricts tracing"),
     call(nr::KCMP, Never(libc::ENOSYS)).note("kernel objects are partly home's and partly the node's"),
-    call(nr::PTRACE, Never(libc::EPERM)).handler(Handler::Trace)
+    call(nr::PTRACE, Never(libc::EPERM))
+        .handler(Handler::Trace)
         .rules(&[rule(
             0,
             Any(&[
@@ -105,9 +117,9 @@ pub(super) const ROWS: &[Row] = &[
                 libc::PTRACE_GETREGSET,
             ]),
             Event(Notify),
-            "a thread is attached to, read and let go",
+            "request attaches to, reads or detaches from a thread",
         )])
-        .note("a guest is traced by afield already: tracer and traced go on at home"),
+        .note("afield already traces every guest, so tracer and tracee continue at home"),
     call(nr::PRCTL, Node).handler(Handler::ProcessControl).rules(&[
         rule(
             0,
@@ -145,7 +157,13 @@ pub(super) const ROWS: &[Row] = &[
             "option is about capabilities, or PR_GET_NO_NEW_PRIVS",
         )
         .shaped([Value, Value, Value, Value, Value]),
-        rule(0, Equal(libc::PR_SET_SECCOMP as u32), Both, "option is PR_SET_SECCOMP").shaped([Value, Value]),
+        rule(
+            0,
+            Equal(libc::PR_SET_SECCOMP as u32),
+            Both,
+            "option is PR_SET_SECCOMP",
+        )
+        .shaped([Value, Value]),
         rule(
             0,
             Equal(libc::PR_SET_NO_NEW_PRIVS as u32),
@@ -155,10 +173,11 @@ pub(super) const ROWS: &[Row] = &[
         .shaped([Value, Value, Value, Value, Value]),
     ]),
     call(nr::PERSONALITY, Both)
-        .rules(&[rule(0, Equal(u32::MAX), Node, "it only asks")])
+        .rules(&[rule(0, Equal(u32::MAX), Node, "the call is a query")])
         .shaped([Value])
         .note("home's `uname` depends on it"),
-    call(nr::GETRLIMIT, Node).handler(Handler::Limit)
+    call(nr::GETRLIMIT, Node)
+        .handler(Handler::Limit)
         .rules(&[rule(
             0,
             Any(HOME_LIMITS),
@@ -166,7 +185,8 @@ pub(super) const ROWS: &[Row] = &[
             "resource is RLIMIT_NPROC, RLIMIT_NICE or RLIMIT_FSIZE",
         )])
         .shaped([Value, Out(Fixed(RLIMIT_BYTES))]),
-    call(nr::SETRLIMIT, Node).handler(Handler::Limit)
+    call(nr::SETRLIMIT, Node)
+        .handler(Handler::Limit)
         .rules(&[rule(
             0,
             Any(HOME_LIMITS),
@@ -174,7 +194,8 @@ pub(super) const ROWS: &[Row] = &[
             "resource is RLIMIT_NPROC, RLIMIT_NICE or RLIMIT_FSIZE",
         )])
         .shaped([Value, In(Fixed(RLIMIT_BYTES))]),
-    call(nr::PRLIMIT64, Home).handler(Handler::Limit)
+    call(nr::PRLIMIT64, Home)
+        .handler(Handler::Limit)
         .rules(&[
             rule(
                 1,
@@ -194,18 +215,22 @@ pub(super) const ROWS: &[Row] = &[
         )])
         .shaped([Value, Out(Fixed(RUSAGE_BYTES))]),
     call(nr::TIMES, Home).shaped([Out(Fixed(32))]),
-    call(nr::GETPRIORITY, Home).handler(Handler::Priority).shaped([Value, Value]),
-    call(nr::SETPRIORITY, Home).handler(Handler::Priority).shaped([Value, Value, Value]),
-    call(nr::IOPRIO_GET, Home).handler(Handler::Priority).shaped([Value, Value]),
-    call(nr::IOPRIO_SET, Home).handler(Handler::Priority).shaped([Value, Value, Value]),
-    call(nr::SECCOMP, Node).handler(Handler::Filter)
+    call(nr::GETPRIORITY, Home)
+        .handler(Handler::Priority)
+        .shaped([Value, Value]),
+    call(nr::SETPRIORITY, Home)
+        .handler(Handler::Priority)
+        .shaped([Value, Value, Value]),
+    call(nr::IOPRIO_GET, Home)
+        .handler(Handler::Priority)
+        .shaped([Value, Value]),
+    call(nr::IOPRIO_SET, Home)
+        .handler(Handler::Priority)
+        .shaped([Value, Value, Value]),
+    call(nr::SECCOMP, Node)
+        .handler(Handler::Filter)
         .rules(&[
-            rule(
-                5,
-                Equal(TRACERS_FILTER),
-                Node,
-                "the tracer has a thread make the call",
-            ),
+            rule(5, Equal(TRACERS_FILTER), Node, "the tracer injected the call"),
             rule(
                 0,
                 Equal(libc::SECCOMP_SET_MODE_FILTER),
@@ -214,6 +239,6 @@ pub(super) const ROWS: &[Row] = &[
             )
             .shaped([Value]),
         ])
-        .note("home is asked whether the process may; the stricter of the guest's filter and the world's decides"),
+        .note("home checks permission; the stricter of the guest's filter and the sandbox's applies"),
     call(nr::RESTART_SYSCALL, Node).interrupted(NoHandler),
 ];

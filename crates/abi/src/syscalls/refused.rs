@@ -9,8 +9,7 @@ const MOUNTS: &str =
 const KEYS: &str = "keyrings are home's; as on a kernel built without them";
 const SANDBOX: &str = "half of what it restricts would be at home; as on a kernel built without it";
 const MODULES: &str = "as on a kernel without the interface";
-const TRAMPOLINES: &str =
-    "only the kernel's own trampolines call it, past any filter; all others get SIGILL, here as natively";
+const TRAMPOLINES: &str = "only the kernel's own trampolines call it, bypassing any filter; all others get SIGILL, here as natively";
 const MISSING: &str = "no kernel of this architecture has it";
 
 pub(super) const ROWS: &[Row] = &[
@@ -47,10 +46,10 @@ pub(super) const ROWS: &[Row] = &[
         .note(PRIVILEGED),
     call(nr::UNSHARE, Never(libc::EPERM))
         .handler(Handler::Homecoming)
-        .note("as where users may make no namespaces"),
+        .note("as on a system without unprivileged namespaces"),
     call(nr::SETNS, Never(libc::EPERM))
         .handler(Handler::Homecoming)
-        .note("as where users may make no namespaces"),
+        .note("as on a system without unprivileged namespaces"),
     call(nr::SWAPON, Never(libc::EPERM))
         .handler(Handler::Homecoming)
         .note(PRIVILEGED),
@@ -74,7 +73,7 @@ pub(super) const ROWS: &[Row] = &[
         .note("programs would run in the node's kernel"),
     call(nr::PERF_EVENT_OPEN, Never(libc::ENOSYS))
         .handler(Handler::Homecoming)
-        .note("counters are the node's and not a guest's to open"),
+        .note("guests may not open the node's counters"),
     call(nr::ADD_KEY, Never(libc::ENOSYS)).note(KEYS),
     call(nr::REQUEST_KEY, Never(libc::ENOSYS)).note(KEYS),
     call(nr::KEYCTL, Never(libc::ENOSYS)).note(KEYS),

@@ -18,7 +18,7 @@ const HOME_SIGNALS: &[u32] = &[
 ];
 
 /// Where a thread is signalled.
-const THREADS: &str = "on the node if it is a guest's, otherwise at home";
+const THREADS: &str = "on the node if the target is a guest, otherwise at home";
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::RT_SIGACTION, Node)
@@ -36,7 +36,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::RT_SIGPENDING, Node),
     call(nr::RT_SIGTIMEDWAIT, Event(Trace))
         .interrupted(Fails)
-        .note("who sent the signal is put right"),
+        .note("the signal's sender is corrected"),
     call(nr::RT_SIGSUSPEND, Node).interrupted(NoHandler),
     call(nr::SIGALTSTACK, Node),
     call(nr::PAUSE, Node).interrupted(NoHandler),

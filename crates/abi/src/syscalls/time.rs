@@ -9,7 +9,7 @@ use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, Rule, call, nr, rule};
 
 /// Why arming a timer is an event.
-const TIMERS: &str = "the node's; noted, since its signal may have to interrupt a call at home";
+const TIMERS: &str = "on the node; tracked because its signal may have to interrupt a call at home";
 
 /// `SCHED_FIFO` and `SCHED_RR`, also with `SCHED_RESET_ON_FORK`.
 const REAL_TIME: &[u32] = &[1, 2, 0x4000_0001, 0x4000_0002];
@@ -40,8 +40,8 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::CLOCK_GETRES, Node),
     call(nr::CLOCK_NANOSLEEP, Node).interrupted(NoHandler),
     call(nr::NANOSLEEP, Node).interrupted(NoHandler),
-    call(nr::ADJTIMEX, Node).note("reading; the node's kernel lets no guest change its clock"),
-    call(nr::CLOCK_ADJTIME, Node).note("reading; the node's kernel lets no guest change its clock"),
+    call(nr::ADJTIMEX, Node).note("read-only; guests cannot change the node's clock"),
+    call(nr::CLOCK_ADJTIME, Node).note("read-only; guests cannot change the node's clock"),
     call(nr::SETTIMEOFDAY, Never(libc::EPERM)).note("as for any ordinary user"),
     call(nr::CLOCK_SETTIME, Never(libc::EPERM)).note("as for any ordinary user"),
     call(nr::ALARM, Event(Notify))

@@ -69,7 +69,7 @@ pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
             samples[0].push(floor::ping_pong(false).map_err(Failure::own)?);
             for sample in &mut samples[1..] {
                 let value = found.next().and_then(Result::ok);
-                sample.push(value.ok_or_else(|| Failure::own(format!("the caller says {said:?}")))?);
+                sample.push(value.ok_or_else(|| Failure::own(format!("the caller printed {said:?}")))?);
             }
         }
     }

@@ -41,7 +41,7 @@ impl Program {
                 .map_err(Failure::own)?;
         }
         match line.trim_end() {
-            "" => Err(Failure::own(format!("{command:?} has not begun"))),
+            "" => Err(Failure::own(format!("{command:?} did not start"))),
             line => Ok((program, line.to_owned())),
         }
     }
@@ -220,6 +220,6 @@ pub fn copy(bytes: u64, line: Line, mut into: Option<File>) -> io::Result<f64> {
     let time = start.elapsed().as_nanos() as f64;
     match taker.join() {
         Ok(result) => result.map(|()| time),
-        Err(_) => Err(io::Error::other("the taker has failed")),
+        Err(_) => Err(io::Error::other("the receiver failed")),
     }
 }

@@ -172,7 +172,7 @@ fn stream_of(socket: TcpStream, way: Way, serves: bool) -> io::Result<Arc<dyn By
     if way == Way::Plain {
         return Ok(Arc::new(Plain::new(socket)?));
     }
-    let identity = Identity::ephemeral().ok_or_else(|| io::Error::other("no key could be made"))?;
+    let identity = Identity::ephemeral().ok_or_else(|| io::Error::other("cannot generate a key"))?;
     let deadline = Instant::now() + TIMEOUT;
     let secured = match serves {
         true => accept(socket, &identity, deadline)?,

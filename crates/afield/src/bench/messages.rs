@@ -173,7 +173,7 @@ impl Redis {
         let deadline = Instant::now() + START_TIME_MAX;
         while UnixStream::connect(&redis.socket).is_err() {
             if Instant::now() >= deadline {
-                return Err(io::Error::other("redis-server does not listen"));
+                return Err(io::Error::other("redis-server is not listening"));
             }
             std::thread::sleep(Duration::from_millis(10));
         }

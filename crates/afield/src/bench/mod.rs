@@ -50,7 +50,7 @@ pub use work::do_work;
                   the link alone link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
                   status grep cold-tree cold-walk print input read fill random storm), rpc, messages, move, spread.\n\n\
-                  Prints medians and that of pairwise ratios, afield by floor: less is better of times, not of rates."
+                  Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
     /// What to measure [default: all]
@@ -281,13 +281,13 @@ pub fn bench(options: &Bench) -> Result<(), Failure> {
     });
     if options.delay.is_some() && (!can_be_far || options.on.is_some()) {
         return Err(Failure::own(
-            "--delay goes with sockets, messages, `files` and what that stands for, and has nodes of its own",
+            "--delay applies only to the socket, message and file benchmarks, and starts its own nodes",
         ));
     }
     if names.contains(&Name::Spread) {
         if names.len() > 1 || options.on.is_some() {
             return Err(Failure::own(
-                "`spread` has nodes of its own, and is measured alone",
+                "`spread` starts its own nodes and must be run alone",
             ));
         }
         let line = Line {
@@ -477,7 +477,7 @@ fn report_of_command(mut command: Command) -> Result<f64, Failure> {
     match text.trim().parse() {
         Ok(ns) if output.status.success() => Ok(ns),
         _ => Err(Failure::own(format!(
-            "{command:?} ended with {} and said {text:?}",
+            "{command:?} ended with {} and printed {text:?}",
             output.status
         ))),
     }

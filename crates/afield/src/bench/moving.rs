@@ -72,7 +72,7 @@ impl Held {
                 .map_err(Failure::own)?;
         }
         match line.is_empty() {
-            true => Err(Failure::own("the process that is to be moved has not begun")),
+            true => Err(Failure::own("the process to be moved did not start")),
             false => Ok(held),
         }
     }

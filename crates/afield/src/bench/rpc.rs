@@ -28,7 +28,7 @@ pub fn bench(on: &str, runs: u32, json: bool) -> Result<(), Failure> {
     let settings = Settings::load(&options)?;
     let Target::Node(place) = settings.target()? else {
         return Err(Failure::own(
-            "a call to a node needs one: `--on embedded` or another",
+            "this benchmark needs a node: use `--on embedded` or name another",
         ));
     };
     let calls = runs.saturating_mul(CALLS_PER_RUN);
@@ -64,7 +64,7 @@ pub fn bench(on: &str, runs: u32, json: bool) -> Result<(), Failure> {
     if sum > whole {
         writeln!(
             output,
-            "Together the stages are more than the whole: a side still returns from sending while the other one works."
+            "The stages add up to more than the total because sending overlaps with the peer's work."
         )
         .map_err(Failure::own)?;
     }

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 #[command(
     override_usage = "afield lock [OPTIONS] NAME [--] COMMAND [ARGUMENT]...",
     after_help = "COMMAND finds the lock's fencing number in AFIELD_LOCK_TOKEN. Exit status: the command's; that of\n\
-                  -E if the lock could not be had in time."
+                  -E if the lock was not acquired in time."
 )]
 pub struct Lock {
     /// Hold it together with others who share it
@@ -104,9 +104,7 @@ pub struct Patience {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "A mailbox is there as soon as somebody uses it. Exit status 1: not in time, or nobody is there."
-)]
+#[command(after_help = "A mailbox is created on first use. Exit status 1: timed out, or no receiver.")]
 pub struct Mail {
     /// Mailboxes of this node, which several homes may trust
     #[arg(long, global = true, value_name = "NODE")]
@@ -150,7 +148,7 @@ pub enum MailCommand {
     /// Print a message, or have a command process it
     #[command(
         override_usage = "afield mail receive [OPTIONS] NAME [[--] COMMAND [ARGUMENT]...]",
-        after_help = "COMMAND reads the message from its standard input. What it prints is the answer if the message\n\
+        after_help = "COMMAND reads the message from its standard input. Its output is the reply if the message\n\
                       is a call. If it fails, the message stays in the mailbox."
     )]
     Receive {
@@ -211,7 +209,7 @@ pub enum NameCommand {
         command: Vec<OsString>,
     },
     /// Print the address of a service, or its id if it has none
-    #[command(after_help = "Of several services with one name, each look-up gives another one.")]
+    #[command(after_help = "If several services share a name, lookups rotate among them.")]
     Find {
         #[command(flatten)]
         patience: Patience,
@@ -246,8 +244,8 @@ pub enum NameCommand {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The first column is logical time: sorted by it, causes come before their effects, whatever the\n\
-                  clocks of machines say."
+    after_help = "The first column is logical time: it orders causes before their effects, regardless of the\n\
+                  machines' clocks."
 )]
 pub struct Log {
     /// Go on with what happens next

@@ -72,8 +72,8 @@ pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     match client::stop(&settings.runtime(), force)? {
         Stopped::None | Stopped::Ended => Ok(0),
         Stopped::Holds(count) => Err(Failure::own(format!(
-            "the agent goes on: programs have {count} locks, services and messages there (see `afield locks`, `afield name \
-             list` and `afield mail list`; `afield agent stop --force` drops them)"
+            "agent not stopped: programs have {count} locks, services and messages there (see `afield \
+             locks`, `afield name list` and `afield mail list`; `afield agent stop --force` drops them)"
         ))),
         Stopped::Busy(count) => {
             let (processes, they) = if count == 1 {
@@ -82,7 +82,7 @@ pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
                 ("processes are", "them")
             };
             Err(Failure::own(format!(
-                "the agent goes on: {count} {processes} afield (see `afield ps`; `afield agent stop --force` ends {they})"
+                "agent not stopped: {count} {processes} afield (see `afield ps`; `afield agent stop --force` ends {they})"
             )))
         }
     }

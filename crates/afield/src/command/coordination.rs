@@ -87,8 +87,8 @@ impl Shared {
                 key,
             }),
             _ => Err(Failure::own(format!(
-                "{name} shares no locks, mail and names: a node does that runs `afield node --share`, and is trusted by \
-                 `afield trust add`"
+                "{name} does not share locks, mail and names: the node must run `afield node --share` and \
+                 be trusted with `afield trust add`"
             ))),
         }
     }
@@ -158,7 +158,7 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
     afield_home::run::start_agent(&runtime, &agent_arguments(options)).map_err(Failure::own)?;
     Hub::connect_in(runtime.path()).map_err(|error| match error {
         Error::NoAgent { .. } => {
-            Failure::own("the running agent is of another version: end it with `afield agent stop`")
+            Failure::own("the running agent is a different version: stop it with `afield agent stop`")
         }
         error => error.into(),
     })

@@ -20,7 +20,7 @@ const OPERATIONS_MAX: usize = 6;
 pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failure> {
     let Some(explained) = client::explain(&settings.runtime(), pid)? else {
         return Err(Failure::own(format!(
-            "no process {pid} is afield, and no job of the last has this pid: `afield ps` lists those that are"
+            "no process {pid} is afield, and no recent job had this pid (see `afield ps`)"
         )));
     };
     output(&match as_json {
@@ -54,21 +54,16 @@ fn name(cause: Cause) -> &'static str {
 fn meaning(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => {
-            "The node had not what was asked for. A second run misses less where home can tell of changes;\n  \
-             `afield doctor` names file systems where it cannot."
+            "Cache miss on the node. A second run misses less if home can report changes;\n  `afield doctor` lists file systems where it cannot."
         }
         Cause::Revalidation => {
-            "The node asked whether something of a file is still as it was. It has to where home cannot tell\n  \
-             of changes, and after changes by others."
+            "The node revalidated cached file data or metadata. This is needed where home cannot report\n  changes, and after changes by other processes."
         }
         Cause::Change => {
-            "Home has to say whether a change succeeded. Temporary files are quicker where they are private\n  \
-             to the process, in memory (memfd) or pipes."
+            "Home must confirm that a change succeeded. Temporary data is faster in objects private\n  to the process: memfds or pipes."
         }
         Cause::HomeCall => {
-            "Calls that only home's kernel can execute, files that no node may keep, as those of /proc, and\n  \
-             operations on sockets, terminals, and pipes and files that were inherited. Larger reads and\n  \
-             writes, and pipes made afield, save them."
+            "Calls that only home's kernel can execute, uncacheable files such as those in /proc, and\n  operations on sockets, terminals, and inherited pipes and files. Larger reads and\n  writes, and pipes created on the node, reduce them."
         }
     }
 }
@@ -142,7 +137,7 @@ pub fn text(explained: &Explained) -> String {
     if let Some((node, lost)) = &explained.instead_of {
         let _ = writeln!(
             text,
-            "begun here instead of on {node}, where such a job had waited for home for {}",
+            "started here instead of on {node}, where a similar job had waited for home for {}",
             span(*lost)
         );
     }
@@ -166,7 +161,7 @@ pub fn text(explained: &Explained) -> String {
         };
         let _ = writeln!(
             text,
-            "  from {} to {},{why} and stood still for {}",
+            "  from {} to {},{why} paused for {}",
             moved.from,
             moved.to,
             span(moved.pause)
@@ -187,7 +182,7 @@ pub fn text(explained: &Explained) -> String {
     if let Some(trip) = explained.round_trip.filter(|_| all > 0) {
         let _ = writeln!(
             text,
-            "\nA round trip takes {} now; one after the other they would take {}.",
+            "\nA round trip takes {} now; in sequence they would take {}.",
             span(trip),
             span(trip.mul_f64(all as f64))
         );
@@ -293,7 +288,7 @@ The job has waited for home 42 times:
   home call                                      2   4.8 %      200 B
     wait4                                        2   4.8 %      200 B
 
-A round trip takes 20.0 ms now; one after the other they would take 840.0 ms.
+A round trip takes 20.0 ms now; in sequence they would take 840.0 ms.
 
 miss:
 ";

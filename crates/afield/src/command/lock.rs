@@ -108,7 +108,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
         lost.store(true, Ordering::Relaxed);
         let _ = writeln!(
             io::stderr(),
-            "afield: lock {name} is lost, and its command ends: {why}"
+            "afield: lock {name} is lost, terminating its command: {why}"
         );
         let _ = kill_process(pid, Signal::TERM);
         std::thread::sleep(END_TIME_MAX);
@@ -126,17 +126,15 @@ fn kind(choice: &Lock) -> Result<LockKind, Failure> {
     let (kind, has_nodes) = (choice.kind, !choice.at.is_empty());
     let wrong = match kind {
         Some(LockKind::Agreed | LockKind::Token) if !has_nodes => {
-            "this kind of lock needs nodes that all homes trust which want it: --at NODE,NODE,NODE"
+            "this kind of lock needs nodes that all participating homes trust: --at NODE,NODE,NODE"
         }
-        Some(LockKind::Home) if has_nodes => {
-            "--at names nodes, and --kind home needs none: leave one of them out"
-        }
+        Some(LockKind::Home) if has_nodes => "--at cannot be used with --kind home, which needs no nodes",
         Some(LockKind::Token) if choice.shared => {
-            "a token has one holder: --shared goes with --kind home and --kind agreed"
+            "a token has one holder: --shared requires --kind home or --kind agreed"
         }
         Some(LockKind::Token) if choice.check.is_some() => {
-            "numbers of a token cannot be asked for: have what the lock protects refuse those that are lower than the \
-             highest that it has seen"
+            "a token's fencing numbers cannot be queried: make the protected resource reject numbers lower \
+             than the highest it has seen"
         }
         Some(kind) => return Ok(kind),
         None if has_nodes => return Ok(LockKind::Agreed),

@@ -108,7 +108,7 @@ fn body(message: Option<OsString>) -> Result<Vec<u8>, Failure> {
     };
     match body.len() {
         bytes if bytes > MESSAGE_BYTES_MAX => Err(Failure::own(format!(
-            "a message has {MESSAGE_BYTES_MAX} bytes at most: send the name of a file"
+            "a message is limited to {MESSAGE_BYTES_MAX} bytes: send the name of a file"
         ))),
         _ => Ok(body),
     }
@@ -147,7 +147,7 @@ fn process(
     let answer = answer.map_err(Failure::own)?;
     if answer.len() > MESSAGE_BYTES_MAX {
         return Err(Failure::own(format!(
-            "an answer has {MESSAGE_BYTES_MAX} bytes at most"
+            "a reply is limited to {MESSAGE_BYTES_MAX} bytes"
         )));
     }
     if status.success() {

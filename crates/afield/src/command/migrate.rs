@@ -97,9 +97,9 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) ->
     };
     let moved = client::move_to(&settings.runtime(), pid, (place, name), force, |progress| {
         show(&match progress {
-            Progress::Precopy(count) => format!("{pid}: {} of memory go ahead", bytes(count)),
+            Progress::Precopy(count) => format!("{pid}: pre-copying {} of memory", bytes(count)),
             Progress::Stopping => format!("{pid}: stopping its threads"),
-            Progress::Making => format!("{pid}: making it on {name}"),
+            Progress::Making => format!("{pid}: restoring it on {name}"),
             Progress::Copying(count) => format!("{pid}: {} of memory", bytes(count)),
             Progress::Waiting(why) => format!("{pid}: waiting: {why}"),
         });
@@ -116,7 +116,7 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) ->
         count => format!(" in a group of {count} processes that share memory"),
     };
     output(&format!(
-        "{pid} has moved from {} to {name}{group}: {} of memory, it stood still for {}\n",
+        "moved {pid} from {} to {name}{group}: {} copied, paused for {}\n",
         moved.from,
         bytes(moved.bytes),
         span(moved.pause)

@@ -20,8 +20,8 @@ use crate::sys;
 pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Failure> {
     let address: SocketAddr = address.parse().map_err(|_| {
         Failure::own(format!(
-            "`{address}` is not an address to listen on: write ADDR:PORT, for example 127.0.0.1:7070, or 0.0.0.0:7070 \
-             for all of this machine's"
+            "`{address}` is not an address to listen on: write ADDR:PORT, for example 127.0.0.1:7070, or \
+             0.0.0.0:7070 for all interfaces"
         ))
     })?;
     let path = settings.authorized_homes();
@@ -43,7 +43,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
     let sessions = settings.runtime_dir.value.join("sessions");
     let ended = journal::keep(&sessions).map_err(Failure::own)?;
     if ended > 0 {
-        tracing::warn!(ended, "sessions were left over");
+        tracing::warn!(ended, "cleaned up stale sessions");
     }
     let _mark = Mark::put(&settings.runtime_dir.value).map_err(|error| {
         let directory = settings.runtime_dir.value.display();

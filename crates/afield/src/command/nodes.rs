@@ -66,7 +66,7 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
             Ok(Target::Node(Place::Embedded)) | Ok(Target::Home) if names.is_empty() => {}
             // It stands in the configuration, and nobody has said which key it has.
             Err(ConfigError::Untrusted { .. }) if names.is_empty() => {}
-            Ok(Target::Home) => return Err(Failure::own("`home` is this machine, and no node")),
+            Ok(Target::Home) => return Err(Failure::own("`home` is this machine, not a node")),
             Ok(target) => {
                 for (place, name) in target.places(&name) {
                     if places.iter().all(|(other, _)| *other != place) {

@@ -35,7 +35,7 @@ fn object(program: &Known) -> serde_json::Value {
 
 fn table(known: &[Known], pins: &Pins) -> String {
     if known.is_empty() {
-        return "No program has been placed yet: `afield run --spread COMMAND` does it.\n".to_owned();
+        return "No program has been placed yet: use `afield run --spread COMMAND`.\n".to_owned();
     }
     let mut text = format!(
         "{:<16} {:>6} {:>9} {:>9} {:>6} {:>9} PLACE\n",
@@ -51,7 +51,7 @@ fn table(known: &[Known], pins: &Pins) -> String {
             () if is_in(&pins.stay) => "home, by `stay`",
             () if is_in(&pins.go) => "nodes, by `go`",
             () if program.stays_for_others() => "home: executes others",
-            () => "where it is done soonest",
+            () => "where it finishes first",
         };
         text += &format!(
             "{:<16} {:>6} {:>9} {:>9} {trips:>6} {data:>9} {place}\n",
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(
             table(&known, &pins),
             "PROGRAM            RUNS       CPU    MEMORY  TRIPS      DATA PLACE\n\
-             cc1                  12     2.0 s 100.0 MiB     30   1.9 MiB where it is done soonest\n\
+             cc1                  12     2.0 s 100.0 MiB     30   1.9 MiB where it finishes first\n\
              make                 12   20.0 ms 100.0 MiB      -         - home: executes others\n"
         );
         assert_eq!(object(&known[1])["home_calls"], serde_json::Value::Null);

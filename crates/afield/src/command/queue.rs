@@ -23,7 +23,7 @@ pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
     };
     let Some(queued) = client::queue(&settings.runtime(), pid, change)? else {
         return Err(Failure::own(format!(
-            "process {pid} does not wait: `afield queue` lists those that do"
+            "process {pid} is not queued (see `afield queue`)"
         )));
     };
     if choice.command.is_none() {
@@ -99,7 +99,7 @@ pub fn await_turn(
     match turn? {
         Turn::Begin(None) => Ok((Target::Home, "home".to_owned())),
         Turn::Begin(Some((place, name))) => Ok((Target::Node(place), name)),
-        Turn::Removed | Turn::Waits(..) => Err(Failure::own("taken out of the queue, and not run")),
+        Turn::Removed | Turn::Waits(..) => Err(Failure::own("removed from the queue without running")),
     }
 }
 
@@ -114,7 +114,7 @@ impl Line {
     fn show(&mut self, position: &Position) {
         let mut stderr = std::io::stderr();
         let mut text = format!(
-            "afield: waits for room, number {} of {} in the queue",
+            "afield: queued (position {} of {})",
             position.before + 1,
             position.length
         );

@@ -44,7 +44,7 @@ impl Places {
                 share,
                 units: configuration.join("systemd/user"),
             })
-            .ok_or_else(|| Failure::own("HOME is not set: say where with --prefix DIR"))
+            .ok_or_else(|| Failure::own("HOME is not set: specify a directory with --prefix DIR"))
     }
 }
 

@@ -63,7 +63,7 @@ fn add(settings: &Settings, name: String, address: String, fingerprint: Option<&
     let (name, address) = (&node.name, &node.address);
     output(&match is_new {
         true => format!("{name} is trusted at {address}: `afield run --on {name} COMMAND`\n"),
-        false => format!("{name} was trusted already\n"),
+        false => format!("{name} is already trusted\n"),
     })?;
     Ok(0)
 }
@@ -72,8 +72,8 @@ fn add(settings: &Settings, name: String, address: String, fingerprint: Option<&
 fn ask(settings: &Settings, address: &str) -> Result<Fingerprint, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::own(
-            "--ask asks you whether the key is the right one, and standard input is no terminal. Give the fingerprint \
-             that `afield key` prints on the node",
+            "--ask needs confirmation, but standard input is not a terminal. Give the fingerprint that \
+             `afield key` prints on the node",
         ));
     }
     let key = nodes::ask_key(address, &settings.key()).map_err(Failure::own)?;
@@ -96,7 +96,7 @@ fn ask(settings: &Settings, address: &str) -> Result<Fingerprint, Failure> {
 fn remove(settings: &Settings, name: &str) -> Result<u8, Failure> {
     if trust::remove(&settings.trusted_nodes(), name)? {
         output(&format!(
-            "{name} is not trusted any more. Jobs that are there go on; `afield agent stop` ends the connection when there are none\n"
+            "{name} is no longer trusted. Running jobs continue; `afield agent stop` closes the connection once they have finished\n"
         ))?;
         return Ok(0);
     }
@@ -113,7 +113,7 @@ fn admit(settings: &Settings, fingerprint: &str, remark: &str, options: &str) ->
         return Ok(0);
     }
     Err(Failure::own(format!(
-        "{key} stands in {} already: change its line there",
+        "{key} is already listed in {}: edit its line there",
         path.display()
     )))
 }
@@ -126,7 +126,7 @@ fn revoke(settings: &Settings, home: &str) -> Result<u8, Failure> {
         )));
     }
     for key in gone {
-        output(&format!("{key} is not admitted any more\n"))?;
+        output(&format!("{key} is no longer admitted\n"))?;
     }
     Ok(0)
 }

@@ -108,11 +108,11 @@ pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
                 // serde quotes the unknown field, then each known one.
                 Some(key) if message.starts_with("unknown field") => {
                     let known: Vec<_> = message.split('`').skip(3).step_by(2).collect();
-                    format!("unknown key `{key}`: known are {}", known.join(", "))
+                    format!("unknown key `{key}`: expected one of {}", known.join(", "))
                 }
                 Some(key) => format!(
                     "`{key}`: {}",
-                    message.replace("expected u64", "expected a number that is not negative")
+                    message.replace("expected u64", "expected a non-negative number")
                 ),
                 None => message,
             };
@@ -182,7 +182,7 @@ impl Node {
             return invalid("this name is reserved");
         }
         if name.get_ref().is_empty() || name.get_ref().contains(':') {
-            return invalid("this name would read as an address");
+            return invalid("this name would be parsed as an address");
         }
         check(&self.address, |address| {
             (!is_address(address) && !is_ssh(address))
@@ -231,7 +231,7 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
         .filter(|part| !part.contains('=') && !part.starts_with("afield"));
     if let Some(word) = words.find(|word| !is_level(word)) {
         return Err(format!(
-            "`{word}` is no level: error, warn, info, debug, trace or off, also for a part (`afield_link=debug`)"
+            "`{word}` is not a log level: error, warn, info, debug, trace or off, optionally per module (`afield_link=debug`)"
         ));
     }
     let filter = parts.join(",").parse();
@@ -241,7 +241,7 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
 
 /// Why a grace time is wrong.
 pub fn grace_message(seconds: u64) -> String {
-    format!("{seconds} seconds are not possible, only 1 to {GRACE_SECONDS_MAX}")
+    format!("{seconds} seconds is out of range (1 to {GRACE_SECONDS_MAX})")
 }
 
 /// Why a count of threads is wrong.
@@ -271,11 +271,11 @@ mod tests {
         for (text, expected) in [
             (
                 "on = 'home'\n\ncolour = 1",
-                "3: unknown key `colour`: known are on, ",
+                "3: unknown key `colour`: expected one of on, ",
             ),
             (
                 "[agent]\nreader = 1",
-                "2: unknown key `agent.reader`: known are idle_seconds_max, readers",
+                "2: unknown key `agent.reader`: expected one of idle_seconds_max, readers",
             ),
             ("[nodes.a]\ncount = 1", "1: unknown key `nodes`"),
             ("[node.a]\nport = 3", "2: unknown key `node.a.port`"),
@@ -284,7 +284,7 @@ mod tests {
                 "2: `on`: invalid type: integer `3`, expected a string",
             ),
             ("log = 'a=b=c'", "1: `log`: `a=b=c` is not a filter"),
-            ("log = 'info, loud'", "1: `log`: `loud` is no level"),
+            ("log = 'info, loud'", "1: `log`: `loud` is not a log level"),
             ("verbose = 'yes'", "1: `verbose`: invalid type"),
             ("# a\n# b\nagent = 3", "3: `agent`: invalid type"),
             ("agent.readers = -1", "1: `agent.readers`: invalid value"),

@@ -76,7 +76,7 @@ pub enum ConfigError {
         message: String,
     },
     /// A node that is not known.
-    #[error("unknown node `{name}`: known are {known}; or give HOST:PORT")]
+    #[error("unknown node `{name}`: known nodes are {known}; or give HOST:PORT")]
     UnknownNode {
         /// What the user gave.
         name: String,
@@ -535,7 +535,7 @@ impl fmt::Display for Settings {
     /// As a configuration file that says the same, with a remark on each value's source.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (path, exists) = &self.file;
-        let state = if *exists { "" } else { " (not there)" };
+        let state = if *exists { "" } else { " (not found)" };
         writeln!(f, "# {}{state}", path.display())?;
         let quoted = |text: &str| toml::Value::from(text).to_string();
         let directory = self.runtime_dir.value.to_string_lossy();

@@ -122,7 +122,7 @@ fn nodes_are_found_by_name_if_they_are_trusted() {
     assert_eq!(on("[::1]:70").unwrap(), place("[::1]:70", 2));
     assert_eq!(
         on("slow").unwrap_err().to_string(),
-        "unknown node `slow`: known are embedded, home, fast, new, quick, far; or give HOST:PORT"
+        "unknown node `slow`: known nodes are embedded, home, fast, new, quick, far; or give HOST:PORT"
     );
     for name in ["new", "10.0.0.9:70"] {
         let message = on(name).unwrap_err().to_string();

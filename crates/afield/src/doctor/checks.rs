@@ -55,19 +55,19 @@ pub fn all(settings: &Settings) -> Vec<Check> {
             Role::Home,
             "key",
             move || own_key(&key),
-            "see above; nodes on other machines cannot be reached so",
+            "see above; until then, nodes on other machines are unreachable",
         ),
         check(
             Role::Home,
             "trusted nodes",
             move || trusted_nodes(&trusted),
-            "see above; nodes on other machines cannot be reached so",
+            "see above; until then, nodes on other machines are unreachable",
         ),
         check(
             Role::Node,
             "admitted homes",
             move || admitted_homes(&authorized),
-            "see above; `afield node` serves nobody else",
+            "see above; `afield node` serves only admitted homes",
         ),
         check(
             Role::Home,
@@ -91,10 +91,10 @@ pub fn all(settings: &Settings) -> Vec<Check> {
             need: Need::Optional,
             ..check(
                 Role::Home,
-                "notice of changed files (fanotify)",
+                "file change events (fanotify)",
                 changes,
-                "use Linux 5.17 or later with CONFIG_FANOTIFY, and raise fs.fanotify.max_user_groups; without, nodes ask for every \
-                 use of a file",
+                "use Linux 5.17 or later with CONFIG_FANOTIFY, and raise fs.fanotify.max_user_groups; \
+                 otherwise nodes revalidate files on every access",
             )
         },
         calls(
@@ -117,7 +117,11 @@ pub fn all(settings: &Settings) -> Vec<Check> {
     }
     checks.extend([
         calls("uts namespace", host_name, "use a kernel with CONFIG_UTS_NS"),
-        calls("time namespace", time_namespace, "use a kernel with CONFIG_TIME_NS (5.6 or later)"),
+        calls(
+            "time namespace",
+            time_namespace,
+            "use a kernel with CONFIG_TIME_NS (5.6 or later)",
+        ),
         calls(
             "chosen pids (clone3 with set_tid)",
             chosen_pid,
@@ -133,7 +137,11 @@ pub fn all(settings: &Settings) -> Vec<Check> {
             || notification(true),
             "use Linux 5.14 or later",
         ),
-        calls("the world's filter", filter, "use Linux 5.19 or later with CONFIG_SECCOMP_FILTER"),
+        calls(
+            "the sandbox's filter",
+            filter,
+            "use Linux 5.19 or later with CONFIG_SECCOMP_FILTER",
+        ),
         calls(
             "tracing (PTRACE_SEIZE)",
             || traced(true),
@@ -171,15 +179,20 @@ pub fn all(settings: &Settings) -> Vec<Check> {
                 "mount /proc without restrictions",
             )
         },
-        check(Role::Node, "open files (RLIMIT_NOFILE)", open_files, "raise the hard limit: `ulimit -Hn 65536`, limits.conf(5)"),
+        check(
+            Role::Node,
+            "open files (RLIMIT_NOFILE)",
+            open_files,
+            "raise the hard limit: `ulimit -Hn 65536`, limits.conf(5)",
+        ),
         Check {
             need: Need::Optional,
             ..check(
                 Role::Node,
                 "ranges of user ids",
                 id_ranges,
-                "install uidmap (newuidmap, newgidmap) and give yourself lines in /etc/subuid and /etc/subgid; without, \
-                 calls that show owners of files are slower",
+                "install uidmap (newuidmap, newgidmap) and add your user to /etc/subuid and /etc/subgid; \
+                 otherwise calls that report file owners are slower",
             )
         },
     ]);
@@ -226,7 +239,7 @@ fn failed(what: &str) -> impl Fn(io::Error) -> String {
 fn own_key(path: &Path) -> Verdict {
     match Identity::load(path) {
         Ok(identity) => Ok(identity.fingerprint().to_string()),
-        Err(error) if error.is_missing() => Ok("none yet: it is made when it is first wanted".to_owned()),
+        Err(error) if error.is_missing() => Ok("none yet: created on first use".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -291,7 +304,9 @@ fn title() -> Verdict {
 
 fn open_files() -> Verdict {
     match getrlimit(Resource::Nofile).maximum {
-        Some(limit) if limit < OPEN_FILES_MIN => Err(format!("at most {limit}, {OPEN_FILES_MIN} are wanted")),
+        Some(limit) if limit < OPEN_FILES_MIN => {
+            Err(format!("limit is {limit}, should be at least {OPEN_FILES_MIN}"))
+        }
         Some(limit) => Ok(limit.to_string()),
         None => Ok("unlimited".to_owned()),
     }
@@ -467,7 +482,7 @@ fn fuse_mount() -> Verdict {
     }
     match process::wait(pid).map_err(failed("wait"))? {
         0 => Ok(String::new()),
-        _ => Err("the mounted directory does not show".to_owned()),
+        _ => Err("the mounted directory is not visible".to_owned()),
     }
 }
 

@@ -189,7 +189,7 @@ impl fmt::Display for Report {
         }
         writeln!(f)?;
         match (self.missing(Role::Home), self.missing(Role::Node)) {
-            (0, 0) => writeln!(f, "All that is required is here."),
+            (0, 0) => writeln!(f, "All required features are available."),
             (0, _) => writeln!(
                 f,
                 "This machine can be a home, but not a node (nor run the embedded one)."

@@ -293,7 +293,7 @@ pub fn in_child(limit: Duration, probe: impl FnOnce() -> Result<String, String>)
         Ok(report) => match report.split_first() {
             Some((b'+', text)) => Ok(String::from_utf8_lossy(text).into_owned()),
             Some((_, text)) => Err(String::from_utf8_lossy(text).into_owned()),
-            None => Err(format!("the check ended without a word ({ended:?})")),
+            None => Err(format!("the check exited without a result ({ended:?})")),
         },
         Err(error) => Err(error.to_string()),
     }

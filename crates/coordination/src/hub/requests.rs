@@ -46,7 +46,7 @@ impl Hub {
         if let Err(refusal) = self.request(now, connection, line, id.clone(), body) {
             let (code, why) = match refusal {
                 Refusal::Malformed(error) => ("malformed", error.to_string()),
-                Refusal::Unknown => ("unknown", format!("`{}` is no request", line.verb())),
+                Refusal::Unknown => ("unknown", format!("unknown request `{}`", line.verb())),
                 Refusal::Limit(what) => ("limit", format!("too many {what}")),
                 Refusal::Missing(what) => ("missing", what),
             };

@@ -293,7 +293,7 @@ impl World {
         // One write may be under way already.
         let wanted = self.register.value + 2;
         while self.register.value < wanted {
-            assert!(self.network.now < end, "nobody gets the lock");
+            assert!(self.network.now < end, "no client gets the lock");
             self.step();
         }
     }

@@ -173,7 +173,7 @@ impl Presence {
 
     fn identity(&self) -> Result<Identity, String> {
         let made = self.identity.get_or_init(Identity::ephemeral).clone();
-        made.ok_or_else(|| "the system has no random numbers for a key".to_owned())
+        made.ok_or_else(|| "cannot get random bytes for a key".to_owned())
     }
 
     /// The public part of its key for other nodes.
@@ -194,7 +194,7 @@ pub fn listen(
         .presence
         .address
         .get()
-        .ok_or("home does not reach it by an address of its own")?;
+        .ok_or("home has no direct address for it")?;
     let begin = || -> io::Result<SocketAddr> {
         let listener = TcpListener::bind((address, 0))?;
         listener.set_nonblocking(true)?;
@@ -272,7 +272,7 @@ pub fn reach(doors: &Arc<Doors>, number: u64, at: SocketAddr, key: Fingerprint) 
     is_ready.recv_timeout(HANDSHAKE_TIME_MAX).map_err(|_| {
         // Home takes this for a failure, and may have the other node connect instead.
         part(doors, number);
-        format!("{at}: it does not say that it is ready")
+        format!("{at}: it did not report readiness")
     })
 }
 

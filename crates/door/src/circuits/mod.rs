@@ -450,7 +450,7 @@ impl Task {
             },
         };
         if let Some(why) = failed {
-            debug!("messages that do not pass home: {why}");
+            debug!("direct messaging between nodes: {why}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub fn depart(doors: &Arc<Doors>, leader: i32) -> Result<(), Refusal> {
     }
     match take_back(doors, &handles_of(leader)?, |socket| socket.is_leaving = true) {
         true => Ok(()),
-        false => Err(Refusal::temporary("home does not take its mailbox back")),
+        false => Err(Refusal::temporary("home did not reclaim its mailbox")),
     }
 }
 

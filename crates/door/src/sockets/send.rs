@@ -537,7 +537,7 @@ fn send_files_to(
         return fail_unsent(doors, open_files(doors, call, letter, to), reply);
     }
     if !letter.files.iter().all(|file| file.named || file.node.is_some()) {
-        let refusal = Refusal::Kind("a file without a name that is not home's");
+        let refusal = Refusal::Kind("an unnamed file that is local to the node");
         return promotion::refuse(doors, call, refusal);
     }
     let files: Vec<_> = (letter.files.iter())

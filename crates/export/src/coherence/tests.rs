@@ -117,7 +117,7 @@ impl Home {
     fn await_told(&self, wanted: Told) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while !self.told().contains(&wanted) {
-            assert!(Instant::now() < deadline, "{wanted:?} is not told");
+            assert!(Instant::now() < deadline, "{wanted:?} is not reported");
             std::thread::yield_now();
         }
     }

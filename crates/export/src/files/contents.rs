@@ -177,7 +177,7 @@ impl Digests {
             .map(|file| self.jobs.try_send(Job { stamp, file }));
         if !matches!(sent, Ok(Ok(()))) {
             if let Ok(Err(TrySendError::Disconnected(_))) = sent {
-                debug!("nobody hashes large files");
+                debug!("the hashing thread for large files is not running");
             }
             self.table().waiting.remove(&stamp);
         }

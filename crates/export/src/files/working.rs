@@ -23,7 +23,7 @@ use super::{FileService, Outcome, Result, proc_path};
 
 /// Keeps a directory within reach that somebody works in.
 #[derive(Debug, Clone)]
-pub struct Occupied(#[expect(dead_code, reason = "it is there to be held")] Pin);
+pub struct Occupied(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
 
 /// One name on the way to a working directory.
 #[derive(Debug)]

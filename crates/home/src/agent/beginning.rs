@@ -28,7 +28,7 @@ impl Agent {
         let starts = starts::read(&self.options.profiles);
         let lost = starts.lost(&program_of(&request.spawn), node)?;
         let seconds = lost.as_secs_f64();
-        let text = format!("at home: on {node} it had waited for home for {seconds:.1} s the last time");
+        let text = format!("at home: the last run on {node} waited for home for {seconds:.1} s");
         self.journal.record(events::Kind::Start, pid, text);
         let words = request.spawn.arguments.iter();
         let words: Vec<_> = words.map(|word| String::from_utf8_lossy(word)).collect();

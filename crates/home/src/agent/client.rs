@@ -41,7 +41,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// It is of another version.
-    #[error("the running agent is afield {theirs}, this is {ours}: end it with `afield agent stop`")]
+    #[error("the running agent is afield {theirs}, this is {ours}: stop it with `afield agent stop`")]
     Version {
         /// Its version.
         theirs: String,

@@ -21,7 +21,7 @@ use crate::sys::process;
 const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What that means, for the log. Tests look for it.
-const HELD_UP: &str = "its node's requests have waited for that in vain";
+const HELD_UP: &str = "its node's requests timed out waiting for it";
 
 /// Time between two looks whether somebody has stopped a deputy. That one is not waited for.
 const STOPPED_LOOK: Duration = Duration::from_millis(50);
@@ -116,7 +116,7 @@ impl Exiting {
                     break;
                 }
                 if left().is_zero() {
-                    warn!("{pid} does not end, and {HELD_UP}");
+                    warn!("{pid} did not exit, and {HELD_UP}");
                     break;
                 }
             }
@@ -134,7 +134,7 @@ impl Exiting {
             }
         }
         if known.is_unsettled() {
-            warn!("a child does not end or begin, and {HELD_UP}");
+            warn!("a child did not exit or start, and {HELD_UP}");
         }
         known.awaited.clear();
         known.settling.clear();

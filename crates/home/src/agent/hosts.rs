@@ -37,7 +37,7 @@ pub fn addresses(text: &str) -> io::Result<Vec<SocketAddr>> {
 fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     // An option to the program that is asked.
     if host.starts_with('-') {
-        return Err(io::Error::other("not a host's name"));
+        return Err(io::Error::other("not a host name"));
     }
     let mut command = Command::new("getent");
     command.args(["ahosts", host]);
@@ -72,7 +72,7 @@ fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
         ips if !ips.is_empty() => Ok(ips),
         _ if !in_time => Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "the look-up of its name took too long",
+            "the name lookup timed out",
         )),
         _ => Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address")),
     }

@@ -124,7 +124,7 @@ fn end(slots: &Slots, shell: &Shell) {
         .filter_map(|(_, slot)| slot.try_lock().ok()?.clone())
         .collect();
     for session in sessions {
-        tracing::info!(node = session.name, "idle: its session ends");
+        tracing::info!(node = session.name, "closing idle session");
         session.end(&SessionError::Idle);
     }
 }

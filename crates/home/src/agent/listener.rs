@@ -183,7 +183,7 @@ impl Agent {
             } => {
                 let mut watcher = |progress| {
                     if has_gone(&socket) {
-                        return Err("who asked for it has changed their mind".to_owned());
+                        return Err("the request was cancelled".to_owned());
                     }
                     let told = channel::send_control(socket.as_fd(), 0, &Answer::Moving(progress), None);
                     told.map_err(|error| error.to_string())
@@ -310,7 +310,7 @@ impl Agent {
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
             if request.is_named && request.place_name != session.name {
                 return refuse(format!(
-                    "this program computes on {} itself, from where none can be sent to {}: run it from home, or without `--on`",
+                    "this program already runs on {} and cannot start jobs on {} from there: run it from home, or without `--on`",
                     session.name, request.place_name
                 ));
             }

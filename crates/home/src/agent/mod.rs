@@ -128,11 +128,11 @@ pub enum AgentError {
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     /// Another one serves this user.
-    #[error("an agent is running already in {0}")]
+    #[error("an agent is already running in {0}")]
     Running(String),
     /// It was started under a limit that is its own then, and cannot raise it.
     #[error(
-        "an agent needs {FILES_MIN} open files, and may have {0}: start it under a higher limit (`ulimit -n`) first, with `afield run true`"
+        "an agent needs {FILES_MIN} open files, but the limit is {0}: start it under a higher limit (`ulimit -n`) first, with `afield run true`"
     )]
     Files(u64),
     /// The kernel refused something.
@@ -247,7 +247,9 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     };
     Incarnation::become_next(runtime.path()).map_err(failed("the file with this home's incarnation"))?;
     runtime.remove_dumps();
-    runtime.keep_view().map_err(failed("what it sees"))?;
+    runtime
+        .keep_view()
+        .map_err(failed("recording its file system view"))?;
     let listener = presence
         .listen()
         .map_err(failed(&runtime.socket().display().to_string()))?;
@@ -357,7 +359,7 @@ impl Agent {
             let next_look = self.instances.end_idle(&self.slots);
             let event = match (self.idle_left(), next_look) {
                 (Some(Duration::ZERO), _) => {
-                    tracing::info!("idle for long: the agent ends");
+                    tracing::info!("idle timeout: the agent is exiting");
                     break;
                 }
                 (left, look) => {
@@ -411,7 +413,7 @@ impl Agent {
             Ok(None) => return,
             Err(error) => return tracing::debug!("the agent's directory: {error}"),
         };
-        tracing::warn!("the agent's directory was removed, and is there again");
+        tracing::warn!("the agent's directory was removed and has been recreated");
         let acceptor = Arc::clone(self);
         let _ = spawn("clients", move || acceptor.accept(&listener));
     }
@@ -523,7 +525,7 @@ impl Agent {
             fd_channel,
         } = nodes::embedded_link().map_err(NodeError::Embedded)?;
         let (answer, answered) = mpsc::channel();
-        let gone = || NodeError::Embedded(io::Error::other("the agent ends"));
+        let gone = || NodeError::Embedded(io::Error::other("the agent is shutting down"));
         self.events
             .send(Event::StartNode(theirs, answer))
             .map_err(|_| gone())?;
@@ -560,7 +562,7 @@ impl Agent {
     fn coherence(&self) -> Option<&Arc<Coherence>> {
         let make = || {
             let made = self.options.caches.then(Coherence::start)?;
-            made.inspect_err(|error| tracing::warn!("nodes keep nothing of files: {error}"))
+            made.inspect_err(|error| tracing::warn!("file caching on nodes is disabled: {error}"))
                 .ok()
         };
         self.coherence.get_or_init(make).as_ref()

@@ -63,15 +63,16 @@ pub enum NodeError {
     #[error("cannot start the embedded node: {0}")]
     Embedded(io::Error),
     /// The agent does not begin anything any more.
-    #[error("the agent ends")]
+    #[error("the agent is shutting down")]
     Ends,
     /// This home's own key.
     #[error("this home's key: {0}")]
     Key(#[from] FileError),
     /// It is not the node that is trusted under this name.
     #[error(
-        "node {node} is not the one that is trusted: its key is {found}, not {expected}{}. Either somebody else answers in its place, or it has a new key; \
-         if its owner says so, `afield trust remove NAME` and `afield trust add NAME ADDRESS {found}`",
+        "node {node} has an untrusted key: its key is {found}, not {expected}{}. Either another host is \
+         impersonating it, or it has a new key; if its owner confirms that, run `afield trust remove NAME` \
+         and `afield trust add NAME ADDRESS {found}`",
         near_miss(found, expected)
     )]
     OtherKey {
@@ -163,7 +164,7 @@ fn near_miss(found: &Fingerprint, expected: &Fingerprint) -> &'static str {
         .filter(|(a, b)| a != b)
         .count()
     {
-        0..=2 => " (they are so much alike that the one that is trusted was mistyped)",
+        0..=2 => " (the keys are so similar that the trusted one was mistyped)",
         _ => "",
     }
 }
@@ -262,7 +263,7 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> R
                 io::ErrorKind::ConnectionRefused => {
                     let port = address.rsplit_once(':').map_or("PORT", |(_, port)| port);
                     let why = format!(
-                        "nobody listens at {address} (Connection refused): start `afield node --listen 0.0.0.0:{port}` there"
+                        "nothing is listening on {address} (Connection refused): start `afield node --listen 0.0.0.0:{port}` there"
                     );
                     io::Error::new(source.kind(), why)
                 }

@@ -241,7 +241,7 @@ impl Agent {
                     ));
                 }
                 Ok(load) if load.openness == Openness::Draining => {
-                    closed.push((node.0, format!("node {} is about to end", node.1)));
+                    closed.push((node.0, format!("node {} is shutting down", node.1)));
                 }
                 Ok(_) => {}
                 Err(why) if why.contains(&node.1) => closed.push((node.0, why)),
@@ -417,9 +417,9 @@ mod tests {
         };
         let waiting = Waiting::default();
         assert_eq!(waiting.trouble_of(&wish(false)), None);
-        lock(&waiting.closed).push((Place::Embedded, "node one is about to end".to_owned()));
+        lock(&waiting.closed).push((Place::Embedded, "node one is shutting down".to_owned()));
         let trouble = waiting.trouble_of(&wish(false));
-        assert_eq!(trouble.as_deref(), Some("node one is about to end"));
+        assert_eq!(trouble.as_deref(), Some("node one is shutting down"));
         assert_eq!(waiting.trouble_of(&wish(true)), None);
     }
 }

@@ -476,7 +476,9 @@ impl Session {
             return Ok(());
         };
         if child.maker != Some(parent) {
-            return Err(SessionError::Violation(format!("{pid} was not made by {parent}")));
+            return Err(SessionError::Violation(format!(
+                "{pid} was not created by {parent}"
+            )));
         }
         {
             let mut status = lock(&child.status);
@@ -619,7 +621,7 @@ impl Session {
             .deputy(pid)
             .map_or_else(String::new, |deputy| lock(&deputy.status).command.clone());
         let program = command.split(' ').next().unwrap_or_default();
-        format!("{program} ({pid}): {name} is not possible afield, it fails with {error}")
+        format!("{program} ({pid}): {name} is not supported on a node and fails with {error}")
     }
 }
 

@@ -80,7 +80,7 @@ impl Agent {
             .stack_size(listener::STACK_BYTES)
             .spawn(work);
         if let Err(error) = started {
-            tracing::debug!("a job is not followed: {error}");
+            tracing::debug!("cannot monitor a job: {error}");
         }
     }
 
@@ -234,11 +234,12 @@ impl<'a> Follower<'a> {
         let (job, name) = (self.sent.job.pid, &self.sent.name);
         let note = |starts: &mut Starts| starts.note(program, name, lost);
         if let Err(error) = starts::change(&self.agent.options.profiles, note) {
-            tracing::info!(job, "the next such job begins on {name}, too: {error}");
+            tracing::info!(job, "the next similar job also starts on {name}: {error}");
             return;
         }
         let seconds = lost.as_secs_f64();
-        let text = format!("the next such job begins at home: this one has waited for it for {seconds:.1} s");
+        let text =
+            format!("the next similar job starts at home: this one waited for home for {seconds:.1} s");
         self.agent.journal.record(events::Kind::Move, job, text);
     }
 

@@ -95,7 +95,7 @@ impl Home for Server<'_> {
         let stops = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if !stops.contains(&(signal as i32)) {
             return Err(SessionError::Violation(format!(
-                "signal {signal} is of no account"
+                "signal {signal} is not a terminal stop signal"
             )));
         }
         match self.session.deputy(pid) {
@@ -126,7 +126,7 @@ impl Home for Server<'_> {
     fn opened(&self, nodes: Vec<u64>) -> Result<(), SessionError> {
         if nodes.len() > OPENED_TOLD {
             return Err(SessionError::Violation(format!(
-                "{} files were opened",
+                "too many opened files reported: {}",
                 nodes.len()
             )));
         }
@@ -137,7 +137,9 @@ impl Home for Server<'_> {
     fn stop(&self, pid: u32, signal: u32) -> Result<(), SessionError> {
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if !stops.contains(&(signal as i32)) {
-            return Err(SessionError::Violation(format!("signal {signal} stops nobody")));
+            return Err(SessionError::Violation(format!(
+                "signal {signal} is not a stop signal"
+            )));
         }
         match self.session.deputy(pid) {
             Some(deputy) => {

@@ -73,7 +73,11 @@ impl Session {
             _ => None,
         });
         let Some(handle) = handle else {
-            tracing::warn!(pid = deputy.pid, id, "a deputy shares what was not asked for");
+            tracing::warn!(
+                pid = deputy.pid,
+                id,
+                "a deputy shared an object that was not requested"
+            );
             return Ok(());
         };
         self.pending.remove(id);

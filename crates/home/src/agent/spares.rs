@@ -233,7 +233,9 @@ impl Session {
             }
         };
         let Some(spare) = spare else {
-            return Err(SessionError::Violation(format!("{pid} is no spare of {parent}")));
+            return Err(SessionError::Violation(format!(
+                "{pid} is not a spare deputy of {parent}"
+            )));
         };
         let Some(parent) = self.deputy(parent) else {
             return Ok(self.node.kill(pid)?);

@@ -32,7 +32,7 @@ impl StandIns {
         }
         match has_unreceived_descriptors(pid) {
             true => Err(Refusal::temporary(
-                "descriptors that its node may keep wait in one of its sockets; it can move when it has received them",
+                "descriptors that its node may hold are queued in one of its sockets; it can move when it has received them",
             )),
             false => Ok(()),
         }

@@ -163,7 +163,7 @@ impl Session {
 
     /// A deputy that makes no sense (somebody has tampered with it) is given up.
     fn distrust(&self, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
-        tracing::warn!(pid = deputy.pid, %error, "a deputy is given up");
+        tracing::warn!(pid = deputy.pid, %error, "dropping a deputy");
         self.unregister_this(deputy);
         self.bury(deputy)
     }
@@ -178,11 +178,7 @@ impl Session {
             (frame.kind == kind && Arc::ptr_eq(of, deputy)).then_some(operation)
         });
         let Some(operation) = asked else {
-            tracing::warn!(
-                pid = deputy.pid,
-                id = frame.id,
-                "a deputy answers what was not asked"
-            );
+            tracing::warn!(pid = deputy.pid, id = frame.id, "unsolicited reply from a deputy");
             return Ok(());
         };
         if let Operation::Call(number) = operation
@@ -388,7 +384,7 @@ impl Session {
             };
             // A deputy is there before its guest.
             for pid in guests.into_iter().filter(|&pid| session.deputy(pid).is_none()) {
-                tracing::warn!(pid, "a guest without a deputy is ended");
+                tracing::warn!(pid, "killing a guest without a deputy");
                 if let Err(error) = session.node.kill(pid) {
                     session.end(&error.into());
                 }

@@ -55,7 +55,7 @@ struct Outcome {
 impl Outcome {
     /// For the user of the job.
     fn text(&self, node: &str) -> String {
-        let mut text = format!("node {node} is about to end:");
+        let mut text = format!("node {node} is shutting down:");
         for (to, count) in &self.moved {
             let processes = if *count == 1 {
                 "process has"
@@ -162,7 +162,7 @@ impl Agent {
                 Ok(moved.to)
             }
             Err(why) => {
-                debug!("process {pid} does not go to {}: {why}", refuge.name);
+                debug!("cannot move process {pid} to {}: {why}", refuge.name);
                 self.rescue_home(pid, patience())
             }
         }
@@ -296,7 +296,7 @@ mod tests {
         };
         assert_eq!(
             outcome.text("a"),
-            "node a is about to end: 2 processes have moved to b; 1 process has come home; process 7 stays there: it has locked a file"
+            "node a is shutting down: 2 processes have moved to b; 1 process has come home; process 7 stays there: it has locked a file"
         );
     }
 }

@@ -76,7 +76,7 @@ impl Homecoming {
         credentials.check().map_err(|refusal| refusal.to_string())?;
         let files = std::mem::take(&mut self.files);
         let prepared = self.prepared.insert(Prepared::new(deputy, luggage, &files)?);
-        let failed = |error: std::io::Error| format!("a process for a trial: {error}");
+        let failed = |error: std::io::Error| format!("creating a trial process: {error}");
         let (agents, childs) = UnixStream::pair().map_err(failed)?;
         let childs = rustix::io::fcntl_dupfd_cloexec(&childs, prepared.base);
         let childs = childs.map_err(|errno| failed(errno.into()))?;
@@ -193,7 +193,7 @@ impl Prepared {
         };
         let mut own = OwnObjects::default();
         let mapped = (first..).zip(&prepared.luggage.mapped);
-        let mapped = mapped.map(|(number, object)| (number, object, "what it has mapped"));
+        let mapped = mapped.map(|(number, object)| (number, object, "its mapped files"));
         let open = prepared.luggage.descriptors.iter();
         let open = open.map(|descriptor| (descriptor.number, &descriptor.object, "a descriptor"));
         let all = open.chain(mapped);

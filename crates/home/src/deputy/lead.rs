@@ -176,7 +176,7 @@ impl Lead {
             ToDeputy::Title(arguments) => self.show_arguments(deputy, &arguments),
             ToDeputy::Deserted => {
                 if let Err(error) = signals::tell_of_parents_end() {
-                    deputy.log(format!("the signal for a parent's end: {error}"));
+                    deputy.log(format!("parent-death signal: {error}"));
                 }
             }
             ToDeputy::Exit { status } => {
@@ -301,7 +301,7 @@ impl Lead {
             | ToDeputy::BeginHere { .. }
             | ToDeputy::BeginBelow { .. }
             | ToDeputy::Spawned(_) => {
-                deputy.log("message of a job's start to a deputy".to_owned());
+                deputy.log("a job start message was sent to a deputy".to_owned());
             }
         }
         Ok(Next::Same)

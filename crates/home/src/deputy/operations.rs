@@ -664,7 +664,7 @@ impl Deputy {
         match self.readiness.begin() {
             Ok(Some(epoll)) => self.tell_with(0, &FromDeputy::Watches, Some(epoll)),
             Ok(None) => {}
-            Err(error) => self.log(format!("nothing can be watched: {error}")),
+            Err(error) => self.log(format!("cannot watch descriptors: {error}")),
         }
         let (found, known) = self
             .readiness

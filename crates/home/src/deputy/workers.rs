@@ -77,7 +77,7 @@ impl Worker<'_> {
 }
 
 /// While it is held no worker begins or ends anything.
-pub struct Hold<'a>(#[expect(dead_code, reason = "it is there to be held")] MutexGuard<'a, Queue>);
+pub struct Hold<'a>(#[expect(dead_code, reason = "held only to pin the directory")] MutexGuard<'a, Queue>);
 
 impl Workers {
     /// Keeps workers from beginning and ending.

@@ -95,9 +95,9 @@ enum RunError {
     Wire(#[from] wire::WireError),
     #[error("agent: unexpected answer")]
     Answer,
-    #[error("the running agent is afield {0}, this is {ours}: end it with `afield agent stop`", ours = env!("CARGO_PKG_VERSION"))]
+    #[error("the running agent is afield {0}, this is {ours}: stop it with `afield agent stop`", ours = env!("CARGO_PKG_VERSION"))]
     Version(String),
-    #[error("it is to begin in another way")]
+    #[error("the job must be started differently")]
     Instead(Instead),
     #[error("{0}")]
     Refused(String),
@@ -537,7 +537,7 @@ impl Standing {
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {
-            RunError::Gone("the agent ended as the job came to it".to_owned())
+            RunError::Gone("the agent exited while the job was being submitted".to_owned())
         }
         error => error,
     }

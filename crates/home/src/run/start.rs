@@ -63,7 +63,7 @@ pub enum StartError {
 fn way_out(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            " (make room there, or set AFIELD_RUNTIME_DIR to another directory)"
+            " (free some space there, or set AFIELD_RUNTIME_DIR to another directory)"
         }
         _ => "",
     }

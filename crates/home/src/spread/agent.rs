@@ -67,7 +67,7 @@ impl Connection {
         match greeting.fits() {
             true => Ok(()),
             false => Err(std::io::Error::other(format!(
-                "it is afield {}, this is {}: end it with `afield agent stop`",
+                "it is afield {}, this is {}: stop it with `afield agent stop`",
                 greeting.version,
                 env!("CARGO_PKG_VERSION")
             ))

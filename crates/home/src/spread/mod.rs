@@ -92,7 +92,7 @@ pub enum SpreadError {
         source: io::Error,
     },
     /// The job computes on a node, or is below another supervisor. A process has one such filter.
-    #[error("its programs go to nodes already")]
+    #[error("its programs are already being spread")]
     Supervised,
     /// The first process could not install the filter.
     #[error("the kernel does not let programs be sent to nodes: {0} (see `afield doctor`)")]

@@ -20,7 +20,7 @@ pub enum CallError {
     #[error("call {0} is not one that home executes")]
     NotHome(u32),
     /// Its memory is not as the table says.
-    #[error("call {number}: argument {argument} is not as the table says")]
+    #[error("call {number}: argument {argument} does not match the syscall table")]
     Shape {
         /// The call.
         number: u32,

@@ -48,7 +48,7 @@ impl Restore {
             return Err(Error::Malformed("count of descriptors"));
         }
         if !has_same_kernel(&self.image, &image) {
-            return Err(Error::Malformed("the kernel's code, which is elsewhere"));
+            return Err(Error::Malformed("the vDSO, which has moved"));
         }
         let former = std::mem::replace(&mut self.image, image);
         self.forget_guards(&former)?;
@@ -155,7 +155,7 @@ impl Restore {
 
     /// Pages that were sent and that the program has given back since are empty again.
     fn drop_absent(&mut self) -> Result<(), Error> {
-        const STEP: &str = "looking at pages";
+        const STEP: &str = "scanning pages";
         let Some(present) = self.image.present.take() else {
             return Ok(());
         };
@@ -174,7 +174,7 @@ impl Restore {
             })
             .collect();
         for result in self.injector.run(&self.caller, &calls)? {
-            succeeded(result).step("emptying pages")?;
+            succeeded(result).step("discarding pages")?;
         }
         Ok(())
     }

@@ -104,7 +104,7 @@ impl Restore {
     /// Makes one of the other threads, with the id that it has had.
     fn make_thread(&mut self, index: usize) -> Result<Caller, Error> {
         let Thread { id, clear_tid, .. } = self.image.threads[index];
-        let step = format!("making thread {id}");
+        let step = format!("creating thread {id}");
         let place = self.layout.data();
         let id_place = place + size_of::<CloneArguments>() as u64;
         let clears = if clear_tid == 0 {
@@ -154,9 +154,9 @@ impl Restore {
             set_tid_size: 0,
             ..arguments
         };
-        self.write(place, arguments.as_bytes(), "making a thread")?;
+        self.write(place, arguments.as_bytes(), "creating a thread")?;
         let call = Call::new(libc::SYS_clone3, [place, size_of::<CloneArguments>() as u64]);
-        let child = self.injector.clone(&self.caller, "making a thread", call)?;
+        let child = self.injector.clone(&self.caller, "creating a thread", call)?;
         let inner = procfs::status(child)?.inner_id;
         self.write(clear_tid, &inner.to_ne_bytes(), "correcting a thread's id")?;
         for (&address, _) in self.image.lock_owners.iter().filter(|(_, owner)| **owner == id) {
@@ -263,7 +263,7 @@ impl Restore {
         memory::read(caller.tid, place, now.as_mut_bytes()).step("the time")?;
         let now_ns = now[0] * 1_000_000_000 + now[1];
         let (arguments, time) = waits::arguments_for(wait, &thread.registers, now_ns, place);
-        self.write(place, time.as_bytes(), "a wait's time")?;
+        self.write(place, time.as_bytes(), "a wait's timeout")?;
         let call = Call {
             number: wait.call,
             arguments,

@@ -151,7 +151,7 @@ impl Shared {
             Timeout::Nothing => self.pump(&mut inner),
             Timeout::Lost => {
                 let silence = inner.core.limits().silence_max.as_secs_f32();
-                self.lose(&mut inner, format!("nothing was heard for {silence} s"));
+                self.lose(&mut inner, format!("nothing received for {silence} s"));
             }
             Timeout::Dead => {
                 let grace = inner.core.limits().grace.as_secs_f32();

@@ -513,7 +513,7 @@ pub enum CarrierError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// Nothing came in time.
-    #[error("nothing came in time")]
+    #[error("timed out")]
     Timeout,
 }
 
@@ -529,7 +529,7 @@ fn nonce() -> io::Result<Nonce> {
     let mut bytes = [0; 32];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| io::Error::other("the kernel gives no random numbers"))?;
+        .map_err(|_| io::Error::other("cannot get random bytes from the kernel"))?;
     Ok(bytes)
 }
 

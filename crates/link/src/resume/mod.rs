@@ -127,10 +127,10 @@ pub enum ProtocolError {
     #[error("the other side acknowledges what was not sent, or has forgotten what it acknowledged")]
     Acknowledgement,
     /// It sends more than there is room for.
-    #[error("the other side sent more than there is room for")]
+    #[error("the other side exceeded the receive window")]
     Window,
     /// The first words of a connection.
-    #[error("the other side's first words make no sense")]
+    #[error("the other side's handshake is malformed")]
     FirstWords,
     /// It does not know the session's secret.
     #[error("the other side does not know the session's secret")]

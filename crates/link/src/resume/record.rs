@@ -92,7 +92,7 @@ impl Head {
         };
         match sound {
             true => Ok(kind),
-            false => Err(ProtocolError::Record("with a head that makes no sense")),
+            false => Err(ProtocolError::Record("with a malformed header")),
         }
     }
 

@@ -72,7 +72,7 @@ fn check(path: &Path, file: &File, others: Others) -> Result<(), FileError> {
     let uid = rustix::process::geteuid().as_raw();
     let shown = path.display();
     let (why, remedy) = if !found.is_file() {
-        ("not a regular file".to_owned(), "put one in its place".to_owned())
+        ("not a regular file".to_owned(), "replace it with one".to_owned())
     } else if found.uid() != uid && (others == Others::Nothing || found.uid() != 0) {
         (
             format!("belongs to user {}, not to you ({uid})", found.uid()),
@@ -80,8 +80,8 @@ fn check(path: &Path, file: &File, others: Others) -> Result<(), FileError> {
         )
     } else if others == Others::Nothing && found.mode() & 0o077 != 0 {
         (
-            format!("others may use it (mode {:04o})", found.mode() & 0o7777),
-            format!("chmod 600 {shown}, and if somebody may have read it, remove it and make a new key"),
+            format!("accessible to other users (mode {:04o})", found.mode() & 0o7777),
+            format!("chmod 600 {shown}, and if another user may have read it, remove it and make a new key"),
         )
     } else if found.mode() & 0o022 != 0 {
         (

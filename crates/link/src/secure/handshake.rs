@@ -60,9 +60,7 @@ impl KeyVerifier {
             Fingerprint::of_peer(shown).ok_or(Error::General("a key that is not Ed25519".to_owned()))?;
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
         match self.expected {
-            Some(expected) if expected != found => {
-                Err(Error::General("another key than expected".to_owned()))
-            }
+            Some(expected) if expected != found => Err(Error::General("an unexpected key".to_owned())),
             _ => Ok(()),
         }
     }

@@ -93,11 +93,11 @@ fn mistake(text: &str) -> String {
     };
     let is_strange = |letter: &char| !letter.is_ascii() || !ALPHABET.contains(&(*letter as u8));
     if let Some(strange) = digits.chars().find(is_strange) {
-        return format!("`{}` is in none", strange.escape_default());
+        return format!("invalid character `{}`", strange.escape_default());
     }
     match digits.len() {
-        43 => format!("none ends with `{}`", &digits[42..]),
-        count => format!("43 letters and digits follow `{PREFIX}`, not {count}"),
+        43 => format!("invalid final character `{}`", &digits[42..]),
+        count => format!("expected 43 characters after `{PREFIX}`, not {count}"),
     }
 }
 
@@ -160,7 +160,7 @@ impl Identity {
         let secret =
             Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).map_err(|_| FileError::Content {
                 path: path.to_owned(),
-                why: "the system has no random numbers for a new key".to_owned(),
+                why: "cannot get random bytes for a new key".to_owned(),
             })?;
         files::create(path, &pem(secret.as_ref()))?;
         // Somebody else may have been faster.

@@ -31,7 +31,7 @@ pub enum SecureError {
     #[error("{0}")]
     Io(#[from] io::Error),
     /// The handshake took too long.
-    #[error("the handshake was not finished in time")]
+    #[error("the handshake timed out")]
     Timeout,
     /// The other side closed the connection before the handshake was finished.
     #[error("the connection was closed during the handshake")]

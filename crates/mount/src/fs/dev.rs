@@ -135,7 +135,7 @@ pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: 
     entry.attributes_valid_nanoseconds = 0;
     let guest = shared.guests.find_inner(inner);
     if guest.and_then(|(tid, _)| opens_with(tid)).is_some_and(opens) {
-        debug!("node {} is opened at home", entry.node);
+        debug!("inode {} is opened at home", entry.node);
         entry.node = shared.files.special.add(entry.node, terminal);
         entry.attributes.mode = libc::S_IFREG | entry.attributes.mode & 0o7777;
         entry.attributes.inode = entry.node;

@@ -102,7 +102,7 @@ impl State {
                 // There are too many already.
                 Ok(Some((_, None))) => {}
                 Ok(None) => return,
-                Err(error) => return debug!("what home hands over: {error}"),
+                Err(error) => return debug!("receiving a descriptor from home: {error}"),
             }
         }
     }

@@ -155,7 +155,7 @@ pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
         let serving = Arc::clone(shared);
         match session::start("mapped", move || serve(&serving)) {
             Ok(()) => held.is_served = true,
-            Err(error) => warn!("nobody holds requests while mapped files are written: {error}"),
+            Err(error) => warn!("cannot defer requests during writeback of mapped files: {error}"),
         }
     }
     mapped.active.store(true, Ordering::SeqCst);
@@ -188,7 +188,7 @@ fn write_out(shared: &Arc<Shared>) {
         match super::settle_some(shared) {
             Ok(true) => return,
             Ok(false) => {}
-            Err(error) => return debug!("the file door closes: {error}"),
+            Err(error) => return debug!("the FUSE server is stopping: {error}"),
         }
     }
 }

@@ -569,10 +569,10 @@ pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
 pub fn serve(shared: &Arc<Shared>) {
     loop {
         if let Err(error) = shared.files.connections.wait() {
-            return warn!("waiting at the file door: {error}");
+            return warn!("waiting for FUSE requests: {error}");
         }
         if let Err(error) = settle(shared) {
-            return debug!("the file door closes: {error}");
+            return debug!("the FUSE server is stopping: {error}");
         }
     }
 }

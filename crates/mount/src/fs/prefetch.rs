@@ -52,7 +52,7 @@ pub fn take_in(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
             }
             Item::Listing { node, full, entries } => {
                 let listing = Listing::parse(entries, full).filter(|_| node & OWN == 0);
-                let listing = listing.ok_or(WireError::Malformed("early listing"))?;
+                let listing = listing.ok_or(WireError::Malformed("prefetched listing"))?;
                 if late {
                     back.extend(listing.nodes().map(Brought::Node));
                     continue;
@@ -85,7 +85,7 @@ fn checked(
     question: &Question,
     result: Result<&[u8], i32>,
 ) -> Result<(Answer, Brought), LinkError> {
-    let malformed = || LinkError::from(WireError::Malformed("early answer"));
+    let malformed = || LinkError::from(WireError::Malformed("prefetched reply"));
     if question.node() & OWN != 0 {
         return Err(malformed());
     }
@@ -160,7 +160,7 @@ fn checked(
 /// What is said of the contents counts from now on; who opens the file is told no more of them.
 fn hear(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(), LinkError> {
     let Some(contents) = &shared.files.contents else {
-        return Err(WireError::Malformed("early answer").into());
+        return Err(WireError::Malformed("prefetched reply").into());
     };
     let said = contents::decode(told)?;
     let mut reply = data_reply(0, &[body, told]);
@@ -257,7 +257,7 @@ pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
         // No such answer is news of anything.
         Ok(notices) => debug_assert!(notices.is_empty()),
         Err(error) => {
-            warn!("an early answer: {error}");
+            warn!("a prefetched reply: {error}");
             files.reply(&error_reply(unique, libc::EIO));
         }
     }

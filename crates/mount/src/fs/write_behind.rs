@@ -176,7 +176,7 @@ impl State {
             state.errno = errno;
             state.is_told = false;
         } else {
-            debug!("a write to node {node}, which nobody has open any more, failed: errno {errno}");
+            debug!("a write to inode {node}, which is no longer open, failed: errno {errno}");
         }
         for file in self.files.values_mut().filter(|file| file.node == node) {
             // From now on its writes are waited for.
@@ -677,7 +677,7 @@ mod tests {
         door.fails(unique, libc::EIO);
         door.write_behind.released(3);
         door.open(4, true);
-        assert_eq!(door.closes(4), Some(libc::EIO), "nobody had been told");
+        assert_eq!(door.closes(4), Some(libc::EIO), "no notification had been sent");
     }
 
     #[test]

@@ -108,7 +108,7 @@ impl Store {
         match read_piece(&path) {
             Ok(piece) if hash(&piece) == *wanted => Some(piece),
             Ok(_) => {
-                warn!("{} is damaged, and removed", path.display());
+                warn!("removing corrupt {}", path.display());
                 let _ = fs::remove_file(&path);
                 None
             }

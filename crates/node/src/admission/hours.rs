@@ -56,7 +56,7 @@ impl FromStr for Hours {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong =
-            || format!("`hours` has to be [DAYS/]HH:MM-HH:MM such as mon-fri/18:00-08:00, not `{text}`");
+            || format!("`hours` must be [DAYS/]HH:MM-HH:MM such as mon-fri/18:00-08:00, not `{text}`");
         let (days, hours) = match text.split_once('/') {
             Some((days, hours)) => (days_of(days).ok_or_else(wrong)?, hours),
             None => (0x7f, text),

@@ -50,7 +50,7 @@ pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
         .sum();
     (all > most_bytes).then(|| {
         let [most, all] = [most_bytes, all].map(|bytes| bytes >> 20);
-        format!("this home's guests may have {most} MiB of memory there, and would have {all}")
+        format!("this home's guests are limited to {most} MiB of memory there, and would use {all}")
     })
 }
 
@@ -81,11 +81,11 @@ fn look(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)
     };
     let [most, have] = [most_bytes, all].map(|bytes| bytes >> 20);
     let text = format!(
-        "it ends process {pid}: this home's guests may have {most} MiB of memory there, and have {have}"
+        "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}"
     );
     warn!("{text}");
     if let Err(error) = shared.home.notice(pid, text) {
-        debug!("telling home: {error}");
+        debug!("notifying home: {error}");
     }
     if let Err(error) = signals::kill(leader, libc::SIGKILL) {
         debug!("ending {pid}: {error}");

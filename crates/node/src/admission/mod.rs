@@ -52,7 +52,7 @@ impl Limits {
         }
         let hours: Vec<String> = self.hours.iter().map(Hours::to_string).collect();
         Some(format!(
-            "it admits this home only at certain hours ({}), and has {now} now",
+            "it admits this home only at certain hours ({}); its time is {now}",
             hours.join(", ")
         ))
     }
@@ -122,7 +122,7 @@ impl AuthorizedHomes {
                 self.path.display()
             )),
             None => Err(format!(
-                "it does not admit this home's key {key}. If its owner agrees, do there: `afield trust admit {key}`"
+                "it does not admit this home's key {key}. If its owner agrees, run there: `afield trust admit {key}`"
             )),
         }
     }
@@ -186,13 +186,13 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
                 limits.competes = match value {
                     "idle" => false,
                     "normal" => true,
-                    _ => return Err(format!("`priority` has to be idle or normal, not `{value}`")),
+                    _ => return Err(format!("`priority` must be idle or normal, not `{value}`")),
                 }
             }
             "hours" => limits.hours.push(value.parse()?),
             _ => {
                 return Err(format!(
-                    "no option `{name}`: there are cpus, memory, guests, priority, hours"
+                    "unknown option `{name}`: expected cpus, memory, guests, priority or hours"
                 ));
             }
         }
@@ -203,19 +203,19 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
 fn set<T>(place: &mut Option<T>, name: &str, value: T) -> Result<(), String> {
     match place.replace(value) {
         None => Ok(()),
-        Some(_) => Err(format!("`{name}` stands there twice")),
+        Some(_) => Err(format!("`{name}` is given twice")),
     }
 }
 
 fn count(name: &str, value: &str) -> Result<u32, String> {
     match value.parse() {
-        Ok(0) | Err(_) => Err(format!("`{name}` has to be a number from 1 on, not `{value}`")),
+        Ok(0) | Err(_) => Err(format!("`{name}` must be at least 1, not `{value}`")),
         Ok(count) => Ok(count),
     }
 }
 
 fn bytes(value: &str) -> Result<u64, String> {
-    let wrong = || format!("`memory` has to be a size such as 500M or 4G, not `{value}`");
+    let wrong = || format!("`memory` must be a size such as 500M or 4G, not `{value}`");
     let (digits, shift) = match value.char_indices().last() {
         Some((end, 'K')) => (&value[..end], 10),
         Some((end, 'M')) => (&value[..end], 20),

@@ -36,16 +36,16 @@ fn lines_are_read() {
         limits
             .closed(night)
             .unwrap()
-            .contains("(mon/10:00-11:00, 12:00-13:00), and has thu 00:05 now")
+            .contains("(mon/10:00-11:00, 12:00-13:00); its time is thu 00:05")
     );
 }
 
 #[test]
 fn a_line_that_makes_no_sense_admits_nobody() {
     for (options, word) in [
-        ("cpu=2", "no option `cpu`"),
-        ("cpus=0", "from 1 on"),
-        ("cpus=-1", "from 1 on"),
+        ("cpu=2", "unknown option `cpu`"),
+        ("cpus=0", "at least 1"),
+        ("cpus=-1", "at least 1"),
         ("memory=4X", "500M or 4G"),
         ("memory=0", "500M or 4G"),
         ("memory=99999999999999T", "500M or 4G"),

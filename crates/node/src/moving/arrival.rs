@@ -62,7 +62,7 @@ pub(super) fn arrive(
             Step::Renew(guest, answer) => {
                 let renewed = match (restore.take(), precopy.take()) {
                     (Some(restore), Some(precopy)) => precopy.renew(moves, *guest, restore),
-                    _ => Err(Refusal::new("no process was made ahead of it")),
+                    _ => Err(Refusal::new("no process was prepared for it")),
                 };
                 let renewed = renewed.map(|renewed| restore = Some(renewed));
                 reply(answer, &renewed.map_err(|refusal| refusal.to_string()));
@@ -98,7 +98,7 @@ pub(super) fn arrive(
                 moves.hurry(pid, false);
                 return;
             }
-            other => other.refuse("it has not come yet"),
+            other => other.refuse("it has not arrived yet"),
         }
     }
 }

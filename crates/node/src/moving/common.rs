@@ -62,7 +62,7 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
             ..refusal
         }),
         Err(RecvTimeoutError::Timeout) => Err(Refusal::temporary(
-            "home does not take what it shares with another process",
+            "home did not accept the objects that it shares with another process",
         )),
         // Its threads have more to do for that, and nobody is told: the next turn comes after it.
         Err(RecvTimeoutError::Disconnected) => Ok(()),

@@ -118,7 +118,7 @@ impl Registered {
     pub(super) fn look(doors: &Doors, pid: u32) -> Result<Self, Refusal> {
         let register = doors.mount.guests.lock();
         let process = register.process(pid).filter(|process| process.executed);
-        let process = process.ok_or_else(|| Refusal::temporary("it has not begun yet, or has ended"))?;
+        let process = process.ok_or_else(|| Refusal::temporary("it has not started yet, or has ended"))?;
         Ok(Self {
             pid,
             leader: process.leader,

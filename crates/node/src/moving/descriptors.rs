@@ -92,7 +92,7 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
                 }
                 _ if node & PROC != 0 => {
                     return Err(Refusal::temporary(format!(
-                        "it reads what the node knows of processes: {}",
+                        "it has a file of the node's /proc open: {}",
                         name()
                     )));
                 }
@@ -198,7 +198,7 @@ impl Table {
         if let Some((number, other)) = guest.other_holder(pid, &things) {
             // As a rule that one was made a moment ago, and closes it when it executes a program.
             return Err(Refusal::temporary(format!(
-                "its descriptor {number} is of something that process {other} has as well, and the node made"
+                "its descriptor {number} refers to a node-local object shared with process {other}"
             )));
         }
         let signalfds: Vec<u32> = descriptors_of(guest.leader)
@@ -371,7 +371,7 @@ fn alone(guests: &Guests, pid: u32, leader: i32, files: &HashMap<u64, Vec<u32>>)
             let same = |own: &&u32| same_open_file((leader, **own), (thread, number));
             if let Some(own) = files.get(&node).and_then(|own| own.iter().find(same)) {
                 return Err(Refusal::temporary(format!(
-                    "its descriptor {own} is of the same open file as one of process {other}: they have one offset in common"
+                    "its descriptor {own} shares an open file and its offset with process {other}"
                 )));
             }
         }

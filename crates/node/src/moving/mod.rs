@@ -183,7 +183,7 @@ impl Moves {
             // It has been given up meanwhile.
             Ok(()) | Err(TrySendError::Disconnected(_)) => Ok(()),
             Err(TrySendError::Full(_)) => Err(SessionError::Violation(format!(
-                "{bytes} bytes of a guest's memory that nobody has room for"
+                "no buffer space for {bytes} bytes of a guest's memory"
             ))),
         }
     }
@@ -272,6 +272,6 @@ impl Moves {
 
 fn reply<T: serde::Serialize>(answer: Answer<T>, value: &T) {
     if let Err(error) = answer.send(value) {
-        debug!("telling home: {error}");
+        debug!("notifying home: {error}");
     }
 }

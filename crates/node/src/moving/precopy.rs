@@ -51,7 +51,7 @@ pub(super) fn send(
                 }
             }
             Step::Stay => return,
-            other => other.refuse("its memory is leaving"),
+            other => other.refuse("its memory is being pre-copied"),
         }
     }
 }

@@ -160,7 +160,7 @@ impl Precopy {
         // The spawner lives as long as the session.
         let _ = moves.spawner.send(Task::Furnish(furnishing));
         sent.recv_timeout(FURNISH_TIME_MAX)
-            .map_err(|_| Refusal::new("what it has open cannot be opened in time"))?
+            .map_err(|_| Refusal::new("timed out reopening its files"))?
             .map_err(|error| Refusal::new(error.to_string()))?;
         sharing::note_writable(doors, pid, &writable);
         let renewed = doors

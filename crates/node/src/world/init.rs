@@ -112,15 +112,15 @@ fn inhabit(
     )?;
     for Device { serving, mounted } in devices {
         namespaces::join_connection(serving.as_fd(), mounted.as_fd()).step("FUSE_DEV_IOC_CLONE")?;
-        sockets::send_with(channel, b"I", serving.as_fd()).step("hello to the session")?;
-        sockets::send_with(channel, b"N", mounted.as_fd()).step("hello to the session")?;
+        sockets::send_with(channel, b"I", serving.as_fd()).step("handshake with the session")?;
+        sockets::send_with(channel, b"N", mounted.as_fd()).step("handshake with the session")?;
     }
     for optional in [numbers, queues] {
         match optional {
             Ok(descriptor) => sockets::send_with(channel, b"S", descriptor.as_fd()),
             Err(_) => channel.write_all(b"S"),
         }
-        .step("hello to the session")?;
+        .step("handshake with the session")?;
     }
     // A change of ids cleared this. (Guests cannot look into init or its children on their way: these have capabilities
     // that guests do not have.)
@@ -159,7 +159,7 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
         if wish && let Some(helper) = &mut helper {
             helper
                 .serve(&places.hidden, &places.roots)
-                .step("giving descriptors")?;
+                .step("installing descriptors")?;
         }
         if child {
             let mut drain = [0; 1024];
@@ -216,7 +216,7 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
             },
             Ok(Command::Look) => {
                 let started = looker::start(answers.into(), &places.roots);
-                looker = Some(started.step("start of who looks at files")?);
+                looker = Some(started.step("start of the revalidation helper")?);
             }
             Ok(Command::Help) => helper = Some(Helper::new(answers)),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,

@@ -55,7 +55,7 @@ pub enum WorldError {
         source: io::Error,
     },
     /// A process on the way died without a word.
-    #[error("the world's init died while it was being set up")]
+    #[error("the sandbox's init died while it was being set up")]
     Died,
 }
 
@@ -148,7 +148,7 @@ impl World {
             .write_all(&[u8::from(ids == Ids::Range)])
             .step("start of the stage")?;
         let mut buffer = [0; 1];
-        let received = sockets::receive_with(&commands, &mut buffer).step("hello of init")?;
+        let received = sockets::receive_with(&commands, &mut buffer).step("handshake with init")?;
         let outcome = match (received.count, received.descriptor, received.sender) {
             (1, Some(device), Some(init)) if buffer[0] == b'I' => Ok((device, init)),
             (1, ..) if buffer[0] == b'E' => Err(read_failure(&mut commands)),
@@ -172,7 +172,7 @@ impl World {
         };
         for more in 1..2 * filesystems::connection_count(hello) {
             let expected = if more % 2 == 0 { b'I' } else { b'N' };
-            let received = sockets::receive_with(&commands, &mut buffer).step("hello of init")?;
+            let received = sockets::receive_with(&commands, &mut buffer).step("handshake with init")?;
             match (received.count, received.descriptor) {
                 (1, Some(device)) if buffer[0] == expected && expected == b'I' => devices.push(device),
                 (1, Some(device)) if buffer[0] == expected => notices.devices.push(device),
@@ -181,7 +181,7 @@ impl World {
             }
         }
         let mut receive_optional = || {
-            let received = sockets::receive_with(&commands, &mut buffer).step("hello of init")?;
+            let received = sockets::receive_with(&commands, &mut buffer).step("handshake with init")?;
             match (received.count, buffer[0]) {
                 (1, b'S') => Ok(received.descriptor),
                 (1, b'E') => Err(read_failure(&mut commands)),

@@ -66,7 +66,7 @@ impl Places {
         for root in &self.roots {
             made.devices.push(
                 rustix::fs::fstat(root)
-                    .step("look at the root of a file system")?
+                    .step("stat the root of a file system")?
                     .st_dev,
             );
         }

@@ -388,7 +388,11 @@ impl World {
                     let argument = calls.remove(&event.call).expect("a call ends once");
                     let truth = &mut self.truths[argument as usize];
                     truth.result = Some(event.result.map(|bytes| {
-                        assert_eq!(bytes, result_of(argument).to_le_bytes(), "somebody else's result");
+                        assert_eq!(
+                            bytes,
+                            result_of(argument).to_le_bytes(),
+                            "another caller's result"
+                        );
                         assert!(truth.executed > 0, "a result of nothing");
                     }));
                 }

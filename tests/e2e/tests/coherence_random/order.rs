@@ -185,7 +185,7 @@ impl<'a> History<'a> {
                 }
             }
         }
-        Some(objection.unwrap_or_else(|| "nobody ever wrote that".to_owned()))
+        Some(objection.unwrap_or_else(|| "no process ever wrote that".to_owned()))
     }
 }
 

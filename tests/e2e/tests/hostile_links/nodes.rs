@@ -54,7 +54,10 @@ impl Played {
             if !job.is_alive() {
                 return None;
             }
-            assert!(Instant::now() < until, "nobody comes, and the job does not end");
+            assert!(
+                Instant::now() < until,
+                "no peer arrives, and the job does not end"
+            );
             std::thread::sleep(Duration::from_millis(5));
         };
         socket.set_nonblocking(false).unwrap();

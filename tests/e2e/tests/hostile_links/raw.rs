@@ -88,9 +88,10 @@ impl Raw {
     pub fn expect_more(&self) {
         loop {
             let mut head = [0; HEAD_BYTES];
-            self.hear(&mut head).expect("it goes on");
+            self.hear(&mut head).expect("it continues");
             let length = u16::from_le_bytes([head[2], head[3]]);
-            self.hear(&mut vec![0; usize::from(length)]).expect("it goes on");
+            self.hear(&mut vec![0; usize::from(length)])
+                .expect("it continues");
             if head[0] == PIECE && head[8..16] != 0u64.to_le_bytes() {
                 return;
             }
@@ -161,7 +162,7 @@ pub fn attacks() -> Vec<(&'static str, Vec<u8>)> {
     let both = FIRST | LAST;
     vec![
         ("a record of unknown kind", record(9, 0, 0, 0, 0)),
-        ("a head that makes no sense", record(PIECE, both, u16::MAX, 1, 0)),
+        ("a malformed header", record(PIECE, both, u16::MAX, 1, 0)),
         (
             "frame of 4294967295 bytes is over the limit",
             piece(1, both, 0, &begun(u32::MAX, b"x")),
@@ -173,7 +174,7 @@ pub fn attacks() -> Vec<(&'static str, Vec<u8>)> {
         ("acknowledges what was not sent", record(PING, 0, 0, 1, 1 << 40)),
         ("acknowledges what was not sent", record(CREDIT, 0, 0, 1 << 60, 0)),
         (
-            "more than there is room for",
+            "exceeded the receive window",
             (1..4)
                 .flat_map(|slot| piece(slot, FIRST, slot as u32, &begun(8 << 20, b"x")))
                 .collect(),

@@ -44,14 +44,14 @@ pub enum SshfsError {
     #[error("{FUSE_DEVICE}: {0}")]
     Device(io::Error),
     /// A program that is needed has failed
-    #[error("{program} ended with {status} and said {said:?}")]
+    #[error("{program} ended with {status} and printed {said:?}")]
     Ended {
         program: &'static str,
         status: ExitStatus,
         said: String,
     },
     /// It takes too long
-    #[error("sshfs has mounted nothing in {} s and said {said:?}", MOUNT_TIME_MAX.as_secs())]
+    #[error("sshfs did not mount within {} s and printed {said:?}", MOUNT_TIME_MAX.as_secs())]
     Late { said: String },
     /// Anything else
     #[error(transparent)]

@@ -134,7 +134,9 @@ pub fn take(port: u16, bytes: u64) -> io::Result<f64> {
     }
     let elapsed = start.elapsed();
     if count != bytes {
-        return Err(io::Error::other(format!("{count} bytes came instead of {bytes}")));
+        return Err(io::Error::other(format!(
+            "received {count} bytes instead of {bytes}"
+        )));
     }
     Ok(bytes as f64 / elapsed.as_secs_f64())
 }

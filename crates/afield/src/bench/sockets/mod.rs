@@ -85,7 +85,7 @@ pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f6
     let port = match &far_relay {
         Some((_, address)) => address
             .parse::<SocketAddr>()
-            .map_err(|_| Failure::own(format!("a relay said {address:?} instead of its address")))?
+            .map_err(|_| Failure::own(format!("a relay printed {address:?} instead of its address")))?
             .port(),
         None => relay.as_ref().map_or(server.port, |relay| relay.port),
     };
@@ -125,7 +125,7 @@ impl Peer {
         peer.port = line
             .trim()
             .parse()
-            .map_err(|_| Failure::own(format!("{command:?} said {line:?} instead of its port")))?;
+            .map_err(|_| Failure::own(format!("{command:?} printed {line:?} instead of its port")))?;
         Ok(peer)
     }
 

@@ -87,7 +87,7 @@ fn await_listener(port: u16, what: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + START_TIME_MAX;
     while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
         if Instant::now() > deadline {
-            return Err(Failure::own(format!("{what} does not listen")));
+            return Err(Failure::own(format!("{what} is not listening")));
         }
         sleep(Duration::from_millis(10));
     }
@@ -280,7 +280,7 @@ fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
     let is_connected = |number| log(number).contains("Connected to scheduler");
     while !(0..=nodes.len()).all(is_connected) {
         if Instant::now() > deadline {
-            return Err(Failure::own("icecc's daemons do not find their scheduler"));
+            return Err(Failure::own("icecc's daemons cannot find their scheduler"));
         }
         sleep(Duration::from_millis(100));
     }

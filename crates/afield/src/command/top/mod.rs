@@ -86,10 +86,7 @@ impl Movers {
         let (runtime, samples) = (self.runtime.clone(), self.samples.clone());
         let work = move || {
             let text = match client::move_to(&runtime, pid, (place, &name), false, |_| ()) {
-                Ok(moved) => format!(
-                    "process {pid} has moved to {name}; it stood still for {}",
-                    span(moved.pause)
-                ),
+                Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
                 Err(error) => format!("process {pid} stays where it is: {error}"),
             };
             // The user may have seen enough.

@@ -147,11 +147,13 @@ fn line(row: &Row) -> Line<'static> {
 fn footer(model: &Model) -> String {
     match &model.asking {
         _ if !model.message.is_empty() => model.message.clone(),
-        Asking::Filter => format!("filter: {}_  (Enter: keep, Esc: none)", model.filter),
+        Asking::Filter => format!("filter: {}_  (Enter: apply, Esc: clear)", model.filter),
         Asking::Signal(pid) => {
-            format!("process {pid}: t ends it (SIGTERM), k kills it (SIGKILL), others: no")
+            format!("process {pid}: t terminate (SIGTERM), k kill (SIGKILL), others: cancel")
         }
-        Asking::Target(pid, name) => format!("move process {pid} to node: {name}_  (Enter: move, Esc: no)"),
+        Asking::Target(pid, name) => {
+            format!("move process {pid} to node: {name}_  (Enter: move, Esc: cancel)")
+        }
         Asking::Explained(..) => "up/down: scroll, others: back".to_owned(),
         Asking::Nothing if !model.filter.is_empty() => {
             format!(

@@ -95,7 +95,7 @@ fn watched_by(doors: &Doors, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
             Some(Shown::Handle(handle)) => Some(handle),
             _ => None,
         };
-        let handle = handle.ok_or(Refusal::Kind("what an epoll instance watches"))?;
+        let handle = handle.ok_or(Refusal::Kind("an object watched by epoll"))?;
         handles.streams.give_away(&doors.mount, handle);
         Ok(Watched { handle, events, data })
     };

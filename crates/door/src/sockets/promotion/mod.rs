@@ -594,7 +594,7 @@ pub(super) fn refuse(doors: &Doors, call: Call, refusal: Refusal) {
         .home
         .refused(call.pid, survey::REFUSED, libc::EOPNOTSUPP, refusal.to_string());
     if let Err(error) = told {
-        debug!("telling home: {error}");
+        debug!("notifying home: {error}");
     }
     let reply = Reply {
         result: -i64::from(libc::EOPNOTSUPP),

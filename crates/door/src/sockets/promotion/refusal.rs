@@ -55,7 +55,7 @@ impl Refusal {
     /// For what has this name in `/proc/PID/fd`.
     pub(super) fn of_kind(link: &[u8]) -> Self {
         Self::Kind(match link {
-            b"anon_inode:[pidfd]" => "a process descriptor of the node's",
+            b"anon_inode:[pidfd]" => "a pidfd created on the node",
             _ => "an object of the node's kernel",
         })
     }
@@ -85,77 +85,70 @@ impl fmt::Display for Refusal {
             Self::Kind(kind) => {
                 return write!(
                     formatter,
-                    "{kind} is the node's, and was to go to a process at home; if that runs afield in the same session, it can be passed"
+                    "{kind} is local to the node and cannot be passed to a process at home, only to a guest in the same session"
                 );
             }
             Self::OnlyMapped => {
-                "a process has the memory file mapped that was to go to a process at home, and no descriptor of it any more; with one, or \
-                 if the file is sealed against writing, growing and shrinking (F_ADD_SEALS), it can be passed"
+                "cannot pass a memory file to home while a process maps it without a descriptor; keep one \
+                 open, or seal the file against writing, growing and shrinking (F_ADD_SEALS)"
             }
             Self::LargeMemory => {
-                "a memory file of more than 256 MiB, or of huge pages, was to go to a process at home; a file can be passed"
+                "cannot pass a memory file of more than 256 MiB, or with huge pages, to home; use a regular file"
             }
             Self::Watched => {
-                "an epoll instance watches what was to go to a process at home, and does not tell of it any more (EPOLLONESHOT) or has it \
-                 under a number that is closed; passed before it is watched, it can be"
+                "cannot pass a descriptor to home while its epoll registration is disarmed (EPOLLONESHOT) \
+                 or uses a closed descriptor number; pass it before registering it"
             }
             Self::InFlight => {
-                "descriptors that nobody has received yet may be of what was to go to a process at home; once they are received, it \
-                 can be passed"
+                "cannot pass an object to home while in-flight descriptors may refer to it; receive them \
+                 first"
             }
             Self::Reopened => {
-                "an end of the pipe that was to go to a process at home was opened again, through /proc; only descriptors of one open \
-                 file can be passed"
+                "cannot pass a pipe to home after one end was reopened through /proc; each end must be a \
+                 single open file"
             }
             Self::SharedTable => {
-                "a process or thread with an uncommon table of descriptors (CLONE_FILES) has what was to go to a process at home"
+                "cannot pass an object to home: a process or thread that holds it has unusual descriptor table sharing (CLONE_FILES)"
             }
-            Self::Signals => "what was to go to a process at home raises signals (O_ASYNC)",
+            Self::Signals => "cannot pass an object that raises signals (O_ASYNC) to home",
             Self::Asynchronous => {
-                "a process with asynchronous input and output (io_setup) has what was to go to a process at home"
+                "cannot pass an object to home: a process that holds it uses asynchronous I/O (io_setup)"
             }
             Self::BeyondLimit => {
-                "a descriptor of what was to go to a process at home is beyond its process's limit (RLIMIT_NOFILE)"
+                "cannot pass an object to home: one of its descriptors exceeds its process's limit (RLIMIT_NOFILE)"
             }
             Self::TooMuch => {
-                "too much waits in what was to go to a process at home; once it is read, it can be passed"
+                "cannot pass an object with this much buffered data to home; read the data first"
             }
-            Self::Mixed => "bytes and packets (O_DIRECT) are in the pipe that was to go to a process at home",
+            Self::Mixed => "cannot pass a pipe that holds both bytes and packets (O_DIRECT) to home",
             Self::Unpaired => {
-                "the node's kernel does not say which sockets are a socketpair (CONFIG_UNIX_DIAG); sockets with a name (bind, connect) can \
-                 be passed"
+                "the node's kernel cannot identify socketpair peers (CONFIG_UNIX_DIAG); sockets with a name \
+                 (bind, connect) can be passed"
             }
-            Self::Alone => {
-                "an end of a socketpair that was to go to a process at home has lost the other, and an error for that"
-            }
-            Self::Elsewhere => {
-                "nobody is known to have the other end of the socketpair that was to go to a process at home"
-            }
+            Self::Alone => "cannot pass a socketpair end to home: its peer is closed and an error is pending",
+            Self::Elsewhere => "cannot pass a socketpair to home: the holder of the other end is unknown",
             Self::Bound => {
-                "an end of the socketpair that was to go to a process at home has a packet filter, or a name (which SO_PASSCRED gives it)"
+                "cannot pass a socketpair to home: one end has a packet filter or a name (which SO_PASSCRED assigns)"
             }
             Self::Credentials => {
-                "the socketpair that was to go to a process at home holds messages with their senders' credentials (SO_PASSCRED); once they \
-                 are received, it can be passed"
+                "cannot pass a socketpair to home while it holds messages with credentials (SO_PASSCRED); \
+                 receive them first"
             }
             Self::Urgent => {
-                "out-of-band data (MSG_OOB) waits in the socketpair that was to go to a process at home; once it is received, it can be \
-                 passed"
+                "cannot pass a socketpair to home while it holds out-of-band data (MSG_OOB); receive it \
+                 first"
             }
             Self::Unseen => {
-                "the node's kernel does not show all messages that wait in the socketpair that was to go to a process at home; once they \
-                 are received, it can be passed"
+                "cannot pass a socketpair to home: the node's kernel does not expose all queued messages; \
+                 receive them first"
             }
             Self::Busy => {
-                "a process that has what was to go to a process at home has a filter of its own, is being made, or does not stop"
+                "cannot pass an object to home: a process that holds it has its own seccomp filter, is being created, or does not stop"
             }
-            Self::Directory(_) => "a directory has no offset that a process at home could have as well",
+            Self::Directory(_) => "a directory offset cannot be shared with a process at home",
             Self::Failed(errno) => {
                 let error = std::io::Error::from_raw_os_error(*errno);
-                return write!(
-                    formatter,
-                    "what was to go to a process at home could not be made there: {error}"
-                );
+                return write!(formatter, "cannot recreate the passed object at home: {error}");
             }
         };
         formatter.write_str(reason)

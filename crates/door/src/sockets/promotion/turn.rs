@@ -180,7 +180,7 @@ impl Turn {
         }
         for handle in self.copied.drain(..) {
             if let Err(error) = self.doors.mount.home.released(handle) {
-                debug!("telling home: {error}");
+                debug!("notifying home: {error}");
             }
         }
     }

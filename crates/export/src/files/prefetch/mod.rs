@@ -391,7 +391,7 @@ impl FileService {
             }
         }
         debug!(
-            "{} early answers of {} bytes for {}",
+            "{} prefetched replies of {} bytes for {}",
             round.count,
             round.bytes,
             String::from_utf8_lossy(program)

@@ -71,7 +71,7 @@ fn writes_behind_are_answered_only_if_there_is_something_to_say() {
     assert_eq!(record::<WriteReply>(&reply.unwrap()).size, 5);
     let (_, reply) = write(open.handle, 0, b"four");
     let reply: WriteReply = record(&reply.unwrap());
-    assert_eq!((reply.size, reply.padding), (4, 0), "nobody asked");
+    assert_eq!((reply.size, reply.padding), (4, 0), "no request was made");
     assert_eq!(std::fs::read(client.path("f")).unwrap(), b"\0\0foure");
     let reader = client.open(node, libc::O_RDONLY).unwrap();
     assert_eq!(reader.open_flags & open_reply_flag::BEHIND, 0);

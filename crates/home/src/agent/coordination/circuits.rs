@@ -420,7 +420,7 @@ impl Service {
                     if is_quiet {
                         self.give(circuit, 1);
                         let pid = client.map_or(0, |client| client.pid);
-                        let text = format!("messages of {} do not pass home", circuit.mailbox);
+                        let text = format!("messages of {} bypass home", circuit.mailbox);
                         self.hub.record(now, Kind::Message, pid, text);
                         self.circuits.all[place].stage = Stage::Back(Instant::now());
                     }
@@ -468,7 +468,7 @@ impl Service {
                 .tell(&lent.session, move |session| session.node.restore(end));
         }
         if back.returned.as_ref().is_some_and(|back| back.read > 0) {
-            let text = format!("messages of {} pass home again", circuit.mailbox);
+            let text = format!("messages of {} are routed through home again", circuit.mailbox);
             let pid = self.clients.get(&front.client).map_or(0, |client| client.pid);
             self.hub.record(now, Kind::Message, pid, text);
         }

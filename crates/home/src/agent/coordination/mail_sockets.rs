@@ -72,14 +72,16 @@ impl MailSockets {
     /// Makes a mailbox's sockets, if it has none; their directory.
     pub fn open(&mut self, name: &str, first_number: u64, epoll: &OwnedFd) -> Result<PathBuf, String> {
         if name.contains('/') || name.starts_with('.') {
-            return Err(format!("{name}: a mailbox with sockets has the name of a file"));
+            return Err(format!(
+                "{name}: a mailbox with sockets needs a name without `/` or a leading `.`"
+            ));
         }
         let directory = self.directory.join(name);
         if self.listeners.values().any(|(_, mailbox, _)| **mailbox == *name) {
             return Ok(directory);
         }
         if self.listeners.len() >= OPEN_MAX * SOCKETS.len() {
-            return Err(format!("{OPEN_MAX} mailboxes have sockets, which is the most"));
+            return Err(format!("limit of {OPEN_MAX} mailboxes with sockets reached"));
         }
         let mut open_all = || -> io::Result<()> {
             fs::DirBuilder::new()

@@ -80,7 +80,7 @@ impl Tokens {
                 .ok()
                 .filter(|first| *first < u64::MAX - MOST)
                 .ok_or_else(|| {
-                    io::Error::other("not a number; write one there that is higher than all that were used")
+                    io::Error::other("not a number; replace it with one higher than any used so far")
                 })?,
         };
         if least > first.saturating_add(AHEAD_MAX) {

@@ -33,7 +33,7 @@ impl Travel {
         let authorities: Result<Vec<_>, String> = nodes
             .split(',')
             .map(|node| {
-                let (address, key) = node.split_once('/').ok_or("`nodes` has to be ADDRESS/KEY,...")?;
+                let (address, key) = node.split_once('/').ok_or("`nodes` must be ADDRESS/KEY,...")?;
                 let key = key.parse().map_err(|error| format!("{error}"))?;
                 let address = address.to_owned();
                 Ok(Authority { address, key })
@@ -46,7 +46,7 @@ impl Travel {
             return Ok(());
         }
         if asked.len() >= KEPT_MAX {
-            return Err("too many locks that travel".to_owned());
+            return Err("too many token locks".to_owned());
         }
         asked.insert(here.clone(), 0);
         let travel = self.clone();

@@ -105,7 +105,7 @@ impl Ways {
             }
             Err(why) => {
                 way.state = State::Closed(Instant::now() + FAILED_TIME);
-                format!("{one} and {other} do not reach each other, messages pass home: {why}")
+                format!("{one} and {other} cannot reach each other, routing messages through home: {why}")
             }
         })
     }
@@ -115,7 +115,7 @@ impl Ways {
         let (way, [one, other], _) = self.find(number, session)?;
         let is_first = way.state == State::Open;
         way.state = State::Closed(Instant::now() + LOST_TIME);
-        is_first.then(|| format!("{one} and {other} have lost each other"))
+        is_first.then(|| format!("{one} and {other} lost their direct connection"))
     }
 
     /// The session at the other end.

@@ -90,20 +90,20 @@ fn explained(line: &str) -> String {
             "its machine is {rest}, and this program is for Linux x86_64: build afield there, and use `afield node`"
         ),
         "tool" => format!(
-            "it has no `{rest}`, by which a copy of this program is checked there: install coreutils, or busybox"
+            "it has no `{rest}`, which is needed to verify the copy of this program: install coreutils or busybox"
         ),
         "cache" => format!(
-            "{rest} cannot be made or written to there: set XDG_CACHE_HOME in that account's environment to a directory that can"
+            "{rest} cannot be created or written there: set XDG_CACHE_HOME in that account's environment to a writable directory"
         ),
         "room" => format!(
-            "{rest} has no room for a copy of this program: make some, or set XDG_CACHE_HOME in that account's environment"
+            "{rest} has no space for a copy of this program: free some, or set XDG_CACHE_HOME in that account's environment"
         ),
-        "copy" => format!("the copy of this program in {rest} is not what was sent: try again"),
+        "copy" => format!("the copy of this program in {rest} is corrupt: try again"),
         "execute" => format!(
             "a program in {rest} cannot be executed there (is it mounted `noexec`?): set XDG_CACHE_HOME in that account's \
              environment to a directory where it can"
         ),
-        "failed" => format!("it could not begin there: {rest}"),
+        "failed" => format!("it failed to start there: {rest}"),
         _ => format!("an unexpected answer: {line}"),
     }
 }
@@ -246,7 +246,7 @@ fn abbreviated(shell: &Shell) -> String {
 /// What a command said before it ended.
 fn shell_failed(command: &str, words: &str) -> Refusal {
     let why = match last_lines(words) {
-        shown if shown.is_empty() => format!("`{command}` ended without a word, and gave no shell"),
+        shown if shown.is_empty() => format!("`{command}` exited silently and gave no shell"),
         shown => format!("`{command}` gave no shell: {shown}"),
     };
     why.into()
@@ -340,7 +340,7 @@ impl Copying {
         loop {
             let now = Instant::now();
             if deadline.is_some_and(|deadline| now >= deadline) {
-                return Err("the login took too long".to_owned().into());
+                return Err("the login timed out".to_owned().into());
             }
             if now - polled >= POLL_PERIOD / 2 {
                 poll(&self.messages)?;
@@ -377,7 +377,7 @@ impl Copying {
             }
             said += 1;
             if said > WORDS_BYTES_MAX {
-                return Err("the login says too much".to_owned().into());
+                return Err("the login produced too much output".to_owned().into());
             }
         }
     }

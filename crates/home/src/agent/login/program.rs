@@ -26,8 +26,8 @@ impl Program {
         head.truncate(count);
         if has_interpreter(&head) {
             return Err(io::Error::other(
-                "this program is linked dynamically, so a copy of it need not run elsewhere: build it as its sources say \
-                 (`cargo build --release`, which links it statically)",
+                "this program is linked dynamically, so a copy may not run elsewhere: build it with `cargo \
+                 build --release`, which links it statically",
             ));
         }
         let mut context = Context::new(&SHA256);

@@ -65,7 +65,9 @@ impl Agent {
                         _ => Err(refusal),
                     })
                 }
-                Place::Embedded | Place::Tcp { .. } => Err("no login leads there".to_owned().into()),
+                Place::Embedded | Place::Tcp { .. } => {
+                    Err("it is not a node that is reached by a login".to_owned().into())
+                }
             };
             let (stream, key) = outcome.map_err(|Refusal { why, asks }| NodeError::Login {
                 node: name.clone(),
@@ -93,7 +95,7 @@ impl Running {
         login: io::Result<Login>,
         waiters: Option<&Waiters>,
     ) -> Result<(TcpStream, Fingerprint), Refusal> {
-        let gone = || Refusal::from("the agent ends".to_owned());
+        let gone = || Refusal::from("the agent is shutting down".to_owned());
         let failed = |error: io::Error| Refusal::from(error.to_string());
         self.replace(None);
         let login = login.map_err(failed)?;

@@ -129,18 +129,19 @@ fn ssh_failed(destination: &str, words: &str) -> Refusal {
     let asks = words.contains("Host key verification failed") || words.contains("Permission denied");
     let why = if words.contains("Host key verification failed") {
         format!(
-            "ssh does not know that machine's key, or it has changed ({shown}): `ssh {destination} true` says more, and asks"
+            "ssh does not know that machine's key, or it has changed ({shown}): `ssh {destination} true` shows details and prompts you"
         )
     } else if words.contains("Permission denied") {
         format!(
-            "ssh could not log in without a question ({shown}): use a key that `ssh-add` has loaded, or open a connection that others \
-             share first (ControlMaster of ssh_config(5)), so that `ssh {destination} true` asks nothing"
+            "ssh could not log in without prompting ({shown}): use a key that `ssh-add` has loaded, or open \
+             a shared connection first (ControlMaster of ssh_config(5)), so that `ssh {destination} true` \
+             does not prompt"
         )
     } else if words.starts_with("usage: ssh") {
         "ssh does not accept this address: write ssh://[USER@]HOST[:PORT], with an IPv6 address in brackets"
             .to_owned()
     } else if shown.is_empty() {
-        "ssh ended without a word".to_owned()
+        "ssh exited without a message".to_owned()
     } else {
         format!("ssh: {shown}")
     };

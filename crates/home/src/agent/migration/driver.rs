@@ -235,7 +235,7 @@ impl<'a> Driver<'a, '_> {
         match prepared {
             Ok(pause) => {
                 let bytes = self.copy(source, target, self.pid, Progress::Precopy)?;
-                debug!("{bytes} bytes of process {} have gone ahead", self.pid);
+                debug!("pre-copied {bytes} bytes of process {}", self.pid);
                 Ok(Some(Precopy { bytes, pause }))
             }
             Err(why) => {

@@ -28,7 +28,7 @@ impl Memories {
         let wanted = u32::try_from(pid).ok().and_then(|pid| memories.get_mut(&pid));
         match wanted {
             Some(pieces) if pieces.len() >= PIECES_MAX => Err(SessionError::Violation(format!(
-                "more memory of process {pid} than was asked for"
+                "received more memory of process {pid} than requested"
             ))),
             Some(pieces) => {
                 pieces.push_back(piece);

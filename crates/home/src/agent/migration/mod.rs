@@ -201,7 +201,7 @@ impl Agent {
         let mut target = Node::new(&session);
         match found {
             Some((_, source)) if Arc::ptr_eq(&source, &session) => {
-                Err(format!("process {pid} is on {name} already").into())
+                Err(format!("process {pid} is already on {name}").into())
             }
             Some((deputy, source)) => {
                 driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)

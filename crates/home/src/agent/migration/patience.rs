@@ -66,7 +66,7 @@ impl Patience {
         }
         if Instant::now() >= self.until {
             let seconds = self.time.as_secs();
-            return Err(format!("that was not possible for {seconds} s: {}", refusal.why).into());
+            return Err(format!("gave up after {seconds} s: {}", refusal.why).into());
         }
         watcher(Progress::Waiting(refusal.why))?;
         std::thread::sleep(self.pause);
@@ -98,7 +98,7 @@ mod tests {
             ..patience
         };
         let refusal = over.wait(busy(), &mut |_| Ok(())).unwrap_err();
-        assert_eq!(refusal.why, "that was not possible for 30 s: busy");
+        assert_eq!(refusal.why, "gave up after 30 s: busy");
         assert!(!refusal.is_temporary);
         let has_left = || Err("gone".to_owned());
         let refusal = Patience::for_one().wait(busy(), &mut |_| has_left());

@@ -117,7 +117,7 @@ impl Aliases {
         let mut path =
             fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
         if !leads_to(&path, &file) {
-            let nameless = || format!("{}, which has no name any more", path.display());
+            let nameless = || format!("{}, which has been unlinked", path.display());
             let is_regular =
                 rustix::fs::fstat(&file).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFREG);
             // In its own file system, so that the node has one inode for the alias and for any other name of the file.

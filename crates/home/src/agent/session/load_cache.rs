@@ -28,7 +28,7 @@ impl LoadCache {
         let load = fetch().map_err(|error| error.to_string())?;
         let numbers = [load.busy, load.used, load.speed, load.part];
         if !numbers.iter().all(|number| number.is_finite() && *number >= 0.0) {
-            return Err("its report of its load is not valid".to_owned());
+            return Err("its load report is invalid".to_owned());
         }
         *latest = Some((load, Instant::now()));
         Ok(load)

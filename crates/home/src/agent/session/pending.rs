@@ -64,7 +64,7 @@ impl PendingRequests {
         }
         if outstanding.insert(id, what).is_some() {
             return Err(SessionError::Violation(format!(
-                "request {id:#x} was made before it was answered"
+                "request id {id:#x} was reused while outstanding"
             )));
         }
         Ok(())

@@ -36,7 +36,7 @@ pub(super) const KEPT_BYTES_MAX: usize = 64 << 20;
 
 /// A node sends what none of ours does.
 #[derive(Debug, thiserror::Error)]
-#[error("more was written to a connection than there was room for")]
+#[error("a write to a connection exceeded its credit")]
 pub struct TooMuch;
 
 /// What the node knows.

@@ -443,7 +443,7 @@ impl Streams {
             | epoll::EventFlags::PRI
             | epoll::EventFlags::ET;
         if let Err(errno) = epoll::add(&self.epoll, &file, epoll::EventData::new_u64(handle), flags) {
-            return debug!("a connection is not told of ahead: {errno}");
+            return debug!("cannot read ahead on a connection: {errno}");
         }
         // What it is ready for is told of when it is added, and is no news.
         self.look(known);
@@ -487,7 +487,7 @@ impl Streams {
             && let data = epoll::EventData::new_u64(handle)
             && let Err(errno) = epoll::add(&self.epoll, &flow.file, data, flags | epoll::EventFlags::ET)
         {
-            return debug!("what a job has from home is not told of ahead: {errno}");
+            return debug!("cannot stream an inherited descriptor: {errno}");
         }
         self.look(known);
         let happened = flow.output.is_none() && course_of(flow.file.as_fd()) != course;
@@ -555,7 +555,7 @@ impl Streams {
                 .and_then(|count| flow.consume(count))
                 .unwrap_or_else(|errno| {
                     // The node is wrong, or somebody at home has read what is a guest's.
-                    debug!(handle, errno, "what a guest has read is not there");
+                    debug!(handle, errno, "data that a guest has read is missing at home");
                     flow.give_up();
                     true
                 })
@@ -612,7 +612,7 @@ impl Streams {
                 pid,
                 handle,
                 bytes = data.len(),
-                "a write is lost: home keeps no room for it"
+                "a write is lost: home has no buffer for it"
             );
         }
         result.map(|()| tells)
@@ -836,7 +836,10 @@ impl Session {
             _ => None,
         });
         let (Some(handle), Some(file)) = (handle, file) else {
-            warn!(pid = deputy.pid, id, "a deputy shares what was not asked for");
+            warn!(
+                pid = deputy.pid,
+                id, "a deputy shared an object that was not requested"
+            );
             return Ok(());
         };
         self.pending.remove(id);

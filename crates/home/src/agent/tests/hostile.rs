@@ -97,7 +97,7 @@ fn a_hostile_node_loses_its_session() {
             |node, pid| {
                 node.home.unfork(1, pid).unwrap();
             },
-            "not made by",
+            "not created by",
         ),
         (
             |node, pid| node.home.name(pid, vec![b'x'; 16]).unwrap(),
@@ -119,11 +119,11 @@ fn a_hostile_node_loses_its_session() {
         ),
         (
             |node, pid| node.home.stop(pid, libc::SIGKILL as u32).unwrap(),
-            "signal 9 stops nobody",
+            "signal 9 is not a stop signal",
         ),
         (
             |node, pid| node.home.ignores(pid, libc::SIGKILL as u32, true).unwrap(),
-            "signal 9 is of no account",
+            "signal 9 is not a terminal stop signal",
         ),
         (
             // The same message again, as somebody would who has heard it.
@@ -140,7 +140,7 @@ fn a_hostile_node_loses_its_session() {
                     node.writer.send(&message.encode()).unwrap();
                 }
             },
-            "come before",
+            "duplicate request",
         ),
         (
             |node, _| {
@@ -153,7 +153,7 @@ fn a_hostile_node_loses_its_session() {
                 };
                 node.writer.send(&message.encode()).unwrap();
             },
-            "of another interface",
+            "wrong interface",
         ),
         (
             |node, pid| {
@@ -181,7 +181,7 @@ fn a_hostile_node_loses_its_session() {
     node.call(1, deputy.pid);
     node.call(1, deputy.pid);
     assert_eq!(deputy.frame().unwrap().kind, Kind::Call);
-    node.expect_refusal(deputy, "before it was answered");
+    node.expect_refusal(deputy, "reused while outstanding");
 }
 
 /// A node that ends says how its guests ended, and closes. Who finds that nothing can be sent to it has not read that.
@@ -191,7 +191,7 @@ fn what_a_node_said_before_its_end_counts() {
     let mut deputy = node.start_job(4_000_070);
     for error in [
         SessionError::Link(LinkError::Unsendable),
-        SessionError::Call(CallError::Connection("the link is at its end".to_owned())),
+        SessionError::Call(CallError::Connection("the link is closed".to_owned())),
     ] {
         node.session.end(&error);
         assert!(!node.session.is_over());

@@ -740,7 +740,7 @@ fn a_spare_is_used_or_given_back() {
     );
     drop(below);
     node.home.forked(pid, first.pid).unwrap();
-    node.expect_refusal(parent, "4000081 is no spare of 4000080");
+    node.expect_refusal(parent, "4000081 is not a spare deputy of 4000080");
 }
 
 #[test]
@@ -795,7 +795,7 @@ fn refusals_are_told_once_each() {
         let ToDeputy::Notice(text) = message else {
             panic!("{message:?}");
         };
-        let called = "x (4000009): sendmsg is not possible afield, it fails with EOPNOTSUPP";
+        let called = "x (4000009): sendmsg is not supported on a node and fails with EOPNOTSUPP";
         assert_eq!(text, format!("{called}: {why}"));
     }
     assert_eq!(deputy.frame().unwrap().kind, Kind::Call);
@@ -815,7 +815,7 @@ fn unsupported_calls_are_told_once() {
     };
     assert_eq!(
         text,
-        "x (4000008): ptrace is not possible afield, it fails with EPERM"
+        "x (4000008): ptrace is not supported on a node and fails with EPERM"
     );
     assert_eq!(deputy.frame().unwrap().kind, Kind::Call);
 }

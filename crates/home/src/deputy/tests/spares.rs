@@ -135,7 +135,7 @@ fn spares_end_with_their_parent() {
             true => drop(parent),
             false => assert_eq!(parent.exit(3 << 8), 3 << 8),
         }
-        eventually("nobody is left", || {
+        eventually("none remain", || {
             pids.iter().all(|&pid| process::kill(pid, 0).is_err())
         });
     }

@@ -119,7 +119,10 @@ fn run(seed: u64) -> u64 {
                     world.now < until,
                     "everything arrives in the end: {limits:?} {faults:?}"
                 );
-                assert!(!world.ends.iter().any(|end| end.dead), "nobody gives up early");
+                assert!(
+                    !world.ends.iter().any(|end| end.dead),
+                    "neither side gives up early"
+                );
                 work(&mut world, false);
             }
         }
@@ -130,7 +133,7 @@ fn run(seed: u64) -> u64 {
             }
             let until = world.now + 120_000_000;
             while !world.ends[1 - end].closed {
-                assert!(world.now < until, "the peer is told of the end");
+                assert!(world.now < until, "the peer is notified of the close");
                 work(&mut world, false);
             }
             while world.take(1 - end) {}

@@ -441,7 +441,7 @@ impl World {
             if let Some(Outcome { agreed, .. }) = step.outcome {
                 assert!(
                     !self.connections[index].false_one,
-                    "nobody gets in without the secret"
+                    "no peer is accepted without the secret"
                 );
                 let end_now = &mut self.ends[end];
                 let Some(core) = &mut end_now.core else { return };

@@ -579,7 +579,7 @@ impl Coherent {
         if !nodes.is_empty()
             && let Err(error) = shared.home.opened(nodes)
         {
-            debug!("telling home: {error}");
+            debug!("notifying home: {error}");
         }
     }
 

@@ -67,7 +67,7 @@ impl Kernel<'_> {
             Ok(_) => true,
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => false,
             Err(error) => {
-                debug!("telling the kernel {what:?}: {error}");
+                debug!("notifying the kernel of {what:?}: {error}");
                 false
             }
         }

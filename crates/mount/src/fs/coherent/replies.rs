@@ -101,7 +101,10 @@ impl Coherent {
         let node = request.header.node;
         let touched = Touched::by(request, &Means::Nothing, &state.kept);
         let back = state.touch(&touched);
-        debug_assert!(back.is_empty(), "nothing early is held of what guests write to");
+        debug_assert!(
+            back.is_empty(),
+            "files that guests write to have no prefetched replies"
+        );
         match plainly_written(request) {
             Some((offset, data)) => state.drafts.write(node, offset, data),
             None => state.drafts.forget(node),

@@ -56,7 +56,7 @@ impl Coherent {
         });
         if let Err(error) = looked {
             // The world is ending.
-            debug!("looking at a file: {error}");
+            debug!("revalidating a file: {error}");
             self.looks.begun.store(false, Ordering::SeqCst);
         }
         *lock(&self.looks.at) = None;

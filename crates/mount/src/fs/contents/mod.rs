@@ -525,7 +525,7 @@ impl Contents {
         let pieces = kept.pieces.iter();
         let pieces = pieces.map(|(hash, range)| (*hash, &kept.bytes[range.clone()]));
         if let Err(error) = self.store.add(pieces) {
-            warn!("no more contents are kept in this session: {error}");
+            warn!("content caching is disabled for the rest of this session: {error}");
             self.full.store(true, Ordering::Relaxed);
         }
     }

@@ -85,7 +85,7 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     if kept {
         handles.change(release.handle, |known| known.shared = false);
         if let Err(error) = shared.home.released(release.handle) {
-            debug!("telling home: {error}");
+            debug!("notifying home: {error}");
         }
     }
     if release.handle & NODE_HANDLE != 0 || passed {

@@ -213,7 +213,7 @@ impl EarlyLocks {
         }
         let watched = Arc::clone(shared);
         if let Err(error) = session::start("locks", move || watch(&watched)) {
-            debug!("looking after locks: {error}");
+            debug!("maintaining locks: {error}");
             // Who delivers what home says must not wait for those who serve files.
             shared.with_memory(Box::new(|shared| {
                 give_back_overdue(shared, Instant::now() + WAIT_KNOWN);
@@ -308,7 +308,7 @@ fn give_back(shared: &Shared, of: &RequestHeader, unasked: &Unasked) {
     };
     let parts = [header.as_bytes(), record.as_bytes()];
     if let Err(error) = shared.writer.write_frame(Kind::File, unique | FILE_ID, &parts) {
-        debug!("giving a lock back: {error}");
+        debug!("releasing a lock: {error}");
     }
 }
 

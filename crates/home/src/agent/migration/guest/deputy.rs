@@ -55,7 +55,7 @@ impl Passage<'_> {
             return Err("it has ended".into());
         }
         if !status.started || status.hidden {
-            return Err(Refusal::temporary("it has not begun yet"));
+            return Err(Refusal::temporary("it has not started yet"));
         }
         if status.news.is_some() {
             return Err(Refusal::temporary("it is being moved already"));
@@ -69,7 +69,7 @@ impl Passage<'_> {
         let until = Instant::now() + CLEAR_TIME_MAX;
         while !self.source.streams.are_clear(self.deputy.pid) {
             if Instant::now() >= until {
-                let why = "the peer of a connection does not take what it has written";
+                let why = "a connection's peer is not reading the data written to it";
                 return Err(Refusal::temporary(why));
             }
             std::thread::sleep(Duration::from_millis(1));

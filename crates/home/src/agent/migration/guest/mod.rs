@@ -54,7 +54,7 @@ impl<'a> Guests<'a> {
     /// Adds to a node's description what only its session knows.
     fn snapshot(&self, deputy: &Arc<DeputyEntry>, mut guest: MovedGuest) -> Result<Snapshot, String> {
         if guest.spawn.pid != deputy.pid {
-            return Err(format!("node {} speaks of another process", self.name()));
+            return Err(format!("node {} replied about a different process", self.name()));
         }
         guest.spawn.is_spread = deputy.job_record.supervisor.is_some();
         let locked = lock(&deputy.status).lock_files.clone();
@@ -64,7 +64,7 @@ impl<'a> Guests<'a> {
                 guest.locked.push(*number);
             }
             self.expose(deputy, object)
-                .map_err(|why| format!("its descriptor {number} is of {why}"))?;
+                .map_err(|why| format!("its descriptor {number} refers to {why}"))?;
         }
         for file in &mut guest.mapped {
             self.expose(deputy, file)
@@ -122,7 +122,7 @@ impl Source for Guests<'_> {
         let (source, deputy) = (self.source, self.source.deputy(pid).ok_or("it has ended")?);
         if self.target.is_some() && source.files.unusual().of(pid).is_some() {
             // Another process would open its files at the target.
-            return Err("it has capabilities that its user has not".into());
+            return Err("it has capabilities that its user lacks".into());
         }
         self.tracked = Some(pid);
         let (guest, pause_ns) = told_of_guest(&source.name, source.node.precopy(pid))?;

@@ -97,10 +97,10 @@ impl Trial {
 
     /// An error says what is refused to it, and would be to the deputy.
     pub(super) fn run(mut self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
-        let failed = |error: &dyn std::fmt::Display| format!("a process for a trial: {error}");
+        let failed = |error: &dyn std::fmt::Display| format!("creating a trial process: {error}");
         let mut pid = [0; 4];
         if !self.has_words() || rustix::io::read(&self.channel, &mut pid) != Ok(4) {
-            return Err(failed(&"it does not begin"));
+            return Err(failed(&"it did not start"));
         }
         self.pid = i32::from_ne_bytes(pid);
         ptrace::seize(self.pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;

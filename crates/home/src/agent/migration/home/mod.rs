@@ -103,7 +103,7 @@ impl Target for Home<'_, '_> {
 
     fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure> {
         if matches!(self.why, Why::Waits(..)) && snapshot.guest.spawn.descriptors.iter().any(is_directory) {
-            return Err("it walks through directories, and might not know them again".into());
+            return Err("it has directories open whose identity might change".into());
         }
         let (pid, explained) = (deputy.pid, self.session.explain(deputy.pid));
         let expected = self.agent.returned.expect(std::slice::from_ref(&explained));

@@ -26,7 +26,7 @@ pub(in crate::agent) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), 
     }
     let program = link(&pid.to_string(), "exe").map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => format!(
-            "it is another user's, has more rights than you, or {}",
+            "it belongs to another user, has more privileges than you, or {}",
             rows::NOT_DUMPABLE.refusal("")
         ),
         _ => "it has no program: it belongs to the kernel, or has ended".to_owned(),

@@ -91,7 +91,7 @@ impl SharedObjects {
         // A descriptor in flight would still refer to the original.
         if self.survey.objects().iter().any(is_copied) && has_unreceived_descriptors(pid) {
             return Err(Refusal::temporary(
-                "descriptors that may refer to its shared memory wait in one of its sockets",
+                "descriptors that may refer to its shared memory are queued in one of its sockets",
             ));
         }
         self.survey
