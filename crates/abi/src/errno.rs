@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn every_number_up_to_the_last_has_a_name() {
         for errno in 1..=libc::EHWPOISON {
-            // Two numbers were never given out.
+            // Two errno values are unassigned.
             assert_eq!(name(errno).is_none(), errno == 41 || errno == 58, "{errno}");
         }
         assert_eq!(name(libc::EAGAIN), Some("EAGAIN"));

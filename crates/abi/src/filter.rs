@@ -1,18 +1,18 @@
-//! The seccomp filter of a world, generated from the system-call table.
+//! The sandbox's seccomp filter, generated from the system-call table.
 //!
-//! The program first checks the architecture, then searches the number by halving, so that a call passes about ten
-//! instructions. Calls whose answer does not depend on arguments load nothing but architecture and number; those that are
-//! allowed the kernel then remembers in a bitmap and runs no filter for them at all.
+//! The program checks the architecture and then does a binary search on the call number, about ten
+//! instructions per call. If the verdict does not depend on arguments, only the architecture and number are
+//! loaded. The kernel caches such calls in a bitmap if they are allowed, and then skips the filter entirely.
 //!
-//! A jump reaches 255 instructions forward at most; where a half is longer, an unconditional jump with its 32 bits
-//! takes over. Every leaf ends in a `RET`, so parts can be put one after the other without fixing anything up.
+//! A conditional jump skips at most 255 instructions; longer subtrees are skipped with an unconditional
+//! 32-bit jump. Every leaf ends in a `RET`, so fragments can be concatenated without fixups.
 
 use crate::arch::x86_64::{AUDIT_ARCH, X32_BIT, nr};
 use crate::syscalls::{Class, Door, NUMBERS, Row, Test, row};
 
 pub use libc::sock_filter as SockFilter;
 
-/// Most instructions that the kernel takes.
+/// Maximum number of instructions that the kernel accepts in a filter.
 pub const INSTRUCTIONS_MAX: usize = libc::BPF_MAXINSNS as usize;
 
 // Offsets in `struct seccomp_data`.
@@ -27,15 +27,16 @@ const JUMP_AT_LEAST: u16 = (libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K) as u16;
 const JUMP_SET: u16 = (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16;
 const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
 
-/// What the table alone does not know.
+/// Run-time inputs to the filter, in addition to the system-call table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterOptions {
-    /// Descriptor numbers of inherited regular files: their offset is home's, so `lseek` on them comes out of the notify
-    /// door. At most 64.
+    /// Descriptors of inherited regular files, at most 64. Their file offset lives at home, so `lseek` on
+    /// them goes to the syscall supervisor.
     pub seekable: Vec<u32>,
-    /// Owners of files have to be corrected: the `stat` and `chown` families come out of the notify door.
+    /// Whether file owners need translation, in which case the `stat` and `chown` families go to the syscall
+    /// supervisor.
     pub correct_owners: bool,
-    /// There is a limit on the size of files: the calls that can exceed it stop in the tracer.
+    /// Whether a file size limit applies, in which case calls that can exceed it stop in the tracer.
     pub limit_files: bool,
     /// Whether [`IPC_CALLS`] are notified.
     pub notify_ipc: bool,
@@ -58,8 +59,8 @@ pub const IPC_CALLS: [u32; 13] = [
     nr::MQ_UNLINK,
 ];
 
-/// The calls that can exceed a limit on the size of files, of those that name the file by their first argument. `sendfile` is not among them: it comes out
-/// of the notify door, which goes before a stop.
+/// Calls that can exceed the file size limit and take the descriptor as their first argument. `sendfile` is
+/// omitted: it raises a seccomp notification, which takes precedence over a ptrace stop.
 pub const FILE_WRITES: [u32; 7] = [
     nr::WRITE,
     nr::WRITEV,
@@ -70,8 +71,8 @@ pub const FILE_WRITES: [u32; 7] = [
     nr::FALLOCATE,
 ];
 
-/// Most entries of [`FilterOptions::seekable`] that the filter tells apart; with more of them every `lseek` comes
-/// out.
+/// Maximum number of [`FilterOptions::seekable`] entries that the filter checks individually. With more,
+/// every `lseek` is intercepted.
 pub const SEEKABLE_MAX: usize = 64;
 
 impl FilterOptions {
@@ -93,7 +94,7 @@ impl FilterOptions {
         self.seekable.len() > SEEKABLE_MAX || self.seekable.contains(&descriptor)
     }
 
-    /// What the filter does with a number.
+    /// Returns the search tree leaf for a system call number.
     fn leaf(&self, number: u32) -> Leaf {
         let Some(row) = row(number) else {
             return Leaf::Return(Action::Notify);
@@ -118,7 +119,7 @@ impl FilterOptions {
     }
 }
 
-/// What the kernel does with a call.
+/// The filter's verdict on a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
     Allow,
@@ -145,14 +146,14 @@ impl Action {
     }
 }
 
-/// The end of the search for a number.
+/// A leaf of the binary search over call numbers.
 #[derive(Clone, Copy)]
 enum Leaf {
-    /// The same for all arguments.
+    /// A fixed verdict, regardless of arguments.
     Return(Action),
-    /// By the row's rules.
+    /// The verdict depends on the argument rules of this table row.
     Rules(&'static Row),
-    /// `lseek`, by descriptor.
+    /// The verdict for `lseek`, which depends on the descriptor.
     Seek,
 }
 
@@ -162,12 +163,13 @@ impl Leaf {
     }
 }
 
-/// The filter for guests of a world.
+/// Builds the seccomp filter for a sandbox's guests.
 ///
-/// Calls of another architecture and x32 calls come out of the notify door, where they are refused by name.
+/// Foreign-architecture and x32 calls go to the syscall supervisor, which rejects them and reports their
+/// name.
 pub fn build(options: &FilterOptions) -> Vec<SockFilter> {
-    // (first number, leaf); each reaches to the next one's first number. Numbers from the table's end on, and with
-    // them x32's, share the last.
+    // (first number, leaf); each range extends to the start of the next. The last range covers all numbers
+    // past the end of the table, including x32 calls.
     let mut segments: Vec<(u32, Leaf)> = Vec::new();
     for number in 0..=NUMBERS as u32 {
         let leaf = options.leaf(number);
@@ -187,7 +189,7 @@ pub fn build(options: &FilterOptions) -> Vec<SockFilter> {
     program
 }
 
-/// A filter by which these calls stop in the tracer, on top of the world's.
+/// Builds a filter, stacked on the sandbox's, that makes `calls` stop in the tracer.
 pub fn tracing(calls: &[u32]) -> Vec<SockFilter> {
     let mut program = vec![
         instruction(LOAD, 0, 0, OFFSET_ARCH),
@@ -202,7 +204,7 @@ pub fn tracing(calls: &[u32]) -> Vec<SockFilter> {
     program
 }
 
-/// A program as it lies in memory.
+/// Serializes a BPF program to its in-memory layout.
 pub fn bytes(program: &[SockFilter]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(size_of_val(program));
     for instruction in program {
@@ -301,7 +303,8 @@ mod tests {
         }
     }
 
-    /// What a program returned, how many instructions it took, and whether it looked at arguments.
+    /// Result of running a BPF program: the verdict, the number of instructions executed, and whether
+    /// arguments were loaded.
     struct Run {
         value: u32,
         steps: usize,
@@ -348,7 +351,7 @@ mod tests {
         }
     }
 
-    /// Values around everything that any rule mentions, with and without upper halves.
+    /// Returns boundary values for every constant in the rules, with and without upper 32 bits set.
     fn interesting() -> Vec<u64> {
         let mut values = vec![0, 1, 2, 3, 7, u64::from(u32::MAX), u64::MAX, 1 << 31, 1 << 32];
         for rule in rows().flat_map(|row| row.rules) {
@@ -429,7 +432,7 @@ mod tests {
                     }
                 }
             }
-            // Pairs, for rows whose rules look at more than one argument.
+            // Test pairs of values, for rows whose rules check more than one argument.
             for &one in &values {
                 for &two in &values {
                     check(nr::PRLIMIT64, [one, two, 0, 0, 0, 0]);

@@ -1,4 +1,4 @@
-//! What crosses between kernel, node and home, as data.
+//! Data formats and tables shared by the kernel, node and home.
 
 pub mod arch;
 pub mod errno;

@@ -1,6 +1,6 @@
-//! What a signal tells: the kernel's `siginfo_t`, and the `signalfd_siginfo` in which a signal descriptor tells the same.
+//! Conversion between the kernel's `siginfo_t` and `signalfd_siginfo`.
 
-/// Bytes of either.
+/// Size of both `siginfo_t` and `signalfd_siginfo`, in bytes.
 pub const INFO_BYTES: usize = 128;
 
 const SI_KERNEL: i32 = 0x80;
@@ -9,16 +9,17 @@ const SI_SIGIO: i32 = -5;
 /// Highest `si_code` of `SIGIO` (`NSIGPOLL`).
 const POLL_LAST: i32 = 6;
 
-/// A field: where it is in `siginfo_t` and in `signalfd_siginfo`, and its bytes.
+/// A field's offset in `siginfo_t`, its offset in `signalfd_siginfo`, and its size.
 type Field = (usize, usize, usize);
 
 /// Sender's pid and uid.
 const SENDER: Field = (16, 12, 8);
-/// `si_value` as a pointer, and as a number, which a descriptor tells apart.
+/// `si_value` as a pointer. `signalfd_siginfo` has a separate field for the integer form.
 const VALUE: Field = (24, 48, 8);
 const VALUE_NUMBER: Field = (24, 44, 4);
 
-/// The fields that such a signal has, as the kernel's `siginfo_layout` and `signalfd_copyinfo` decide.
+/// Returns the valid fields for a signal and code, following the kernel's `siginfo_layout` and
+/// `signalfd_copyinfo`.
 fn fields(signal: i32, code: i32) -> &'static [Field] {
     const SIGILL: i32 = 4;
     const SIGTRAP: i32 = 5;
@@ -29,22 +30,23 @@ fn fields(signal: i32, code: i32) -> &'static [Field] {
     const SIGSYS: i32 = 31;
     let kernel = code > 0 && code < SI_KERNEL;
     match signal {
-        // Address, and how exact it is.
+        // `si_addr`, `si_addr_lsb`.
         SIGILL | SIGFPE | SIGSEGV | SIGBUS | SIGTRAP if kernel => &[(16, 72, 8), (24, 80, 2)],
-        // Status, times.
+        // `si_status`, `si_utime`, `si_stime`.
         SIGCHLD if kernel => &[SENDER, (24, 40, 4), (32, 56, 16)],
-        // Address, call, architecture.
+        // `si_call_addr`, `si_syscall`, `si_arch`.
         SIGSYS if kernel => &[(16, 88, 8), (24, 84, 4), (28, 96, 4)],
-        // Band, descriptor.
+        // `si_band`, `si_fd`.
         _ if kernel && code <= POLL_LAST || code == SI_SIGIO => &[(16, 28, 4), (24, 20, 4)],
-        // Timer, overrun.
+        // `si_timerid`, `si_overrun`.
         _ if code == SI_TIMER => &[(16, 24, 4), (20, 32, 4), VALUE_NUMBER, VALUE],
         _ if code < 0 => &[SENDER, VALUE_NUMBER, VALUE],
         _ => &[SENDER],
     }
 }
 
-/// Number, error and code are first in either.
+/// Copies the signal number, errno and code, which come first in both layouts. Also returns the fields left
+/// to convert.
 fn head(info: &[u8; INFO_BYTES]) -> ([u8; INFO_BYTES], &'static [Field]) {
     let word = |at: usize| i32::from_le_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
     let mut other = [0; INFO_BYTES];
@@ -52,7 +54,7 @@ fn head(info: &[u8; INFO_BYTES]) -> ([u8; INFO_BYTES], &'static [Field]) {
     (other, fields(word(0), word(8)))
 }
 
-/// The `siginfo_t` of which a `signalfd_siginfo` tells.
+/// Converts a `signalfd_siginfo` to a `siginfo_t`.
 pub fn from_descriptor(shown: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
     let (mut info, fields) = head(shown);
     for &(to, from, bytes) in fields {
@@ -61,7 +63,7 @@ pub fn from_descriptor(shown: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
     info
 }
 
-/// The `signalfd_siginfo` that a signal descriptor gives for a `siginfo_t`.
+/// Converts a `siginfo_t` to a `signalfd_siginfo`.
 pub fn to_descriptor(info: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
     let (mut shown, fields) = head(info);
     for &(from, to, bytes) in fields {
@@ -82,7 +84,8 @@ mod tests {
         bytes
     }
 
-    /// Number, error, code, and what either form has after them.
+    /// Checks conversion in both directions. `head` is the signal number, errno and code; the slices are the
+    /// other fields of each layout.
     fn check(head: [i32; 3], info: &[(usize, i32)], shown: &[(usize, i32)]) {
         let head: Vec<_> = [0, 4, 8].into_iter().zip(head).collect();
         let info = with(&[&head, info].concat());

@@ -1,4 +1,4 @@
-//! Sockets: the kernel's structures for messages, and which options cannot be passed on as bytes.
+//! Kernel structures for socket messages, and the socket options that cannot be forwarded as plain bytes.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -6,33 +6,33 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Piece {
-    /// Address.
+    /// Start address.
     pub base: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub length: u64,
 }
 
-/// `struct msghdr` as the kernel has it for 64-bit programs.
+/// The kernel's 64-bit `struct msghdr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Message {
-    /// Address of the socket address; 0 for none.
+    /// Pointer to the socket address; 0 for none.
     pub name: u64,
-    /// Its length, an `int`.
+    /// Length of the socket address, an `int`.
     pub name_length: i32,
-    /// Not looked at.
+    /// Padding; ignored.
     pub name_padding: u32,
-    /// Address of the [`Piece`]s.
+    /// Pointer to the iovec array ([`Piece`]).
     pub pieces: u64,
-    /// How many they are.
+    /// Number of iovecs.
     pub piece_count: u64,
     /// Address of the ancillary data.
     pub control: u64,
-    /// Its bytes.
+    /// Length of the ancillary data in bytes.
     pub control_length: u64,
-    /// `MSG_*`, of a received message.
+    /// `MSG_*` flags of a received message.
     pub flags: u32,
-    /// Not looked at.
+    /// Padding; ignored.
     pub padding: u32,
 }
 
@@ -40,64 +40,65 @@ pub struct Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CountedMessage {
-    /// The message.
+    /// The message header.
     pub message: Message,
     /// Bytes transferred.
     pub count: u32,
-    /// Not looked at.
+    /// Padding; ignored.
     pub padding: u32,
 }
 
-/// `struct cmsghdr`: head of one piece of ancillary data. The next begins at a multiple of eight.
+/// `struct cmsghdr`: the header of a control message. Control messages are 8-byte aligned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct ControlHead {
-    /// Bytes, this head included.
+    /// Length in bytes, including this header.
     pub length: u64,
-    /// `SOL_*`.
+    /// Protocol level (`SOL_*`).
     pub level: i32,
-    /// `SCM_*` or what the level has.
+    /// Message type: `SCM_*` or a protocol-specific value.
     pub kind: i32,
 }
 
-/// Bytes of a [`ControlHead`].
+/// Size of a [`ControlHead`] in bytes.
 pub const CONTROL_HEAD_BYTES: usize = size_of::<ControlHead>();
 
-/// Most descriptors in one piece of ancillary data (`SCM_MAX_FD`).
+/// Maximum number of descriptors in one control message (`SCM_MAX_FD`).
 pub const DESCRIPTORS_MAX: usize = 253;
 
-/// `SCM_PIDFD`: ancillary data with the sender's process descriptor.
+/// `SCM_PIDFD`: a control message carrying the sender's pidfd.
 pub const SCM_PIDFD: i32 = 4;
 
-/// One piece of ancillary data in a buffer of them.
+/// A control message within an ancillary data buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Control {
-    /// Where its head begins.
+    /// Offset of the message header in the buffer.
     pub start: usize,
-    /// Its bytes, the head included.
+    /// Length in bytes, including the header.
     pub length: usize,
-    /// `SOL_*`.
+    /// Protocol level (`SOL_*`).
     pub level: i32,
-    /// `SCM_*` or what the level has.
+    /// Message type: `SCM_*` or a protocol-specific value.
     pub kind: i32,
 }
 
 impl Control {
-    /// Where its data is.
+    /// Returns the payload's range within the buffer.
     pub fn data(&self) -> std::ops::Range<usize> {
         self.start + CONTROL_HEAD_BYTES..self.start + self.length
     }
 
-    /// True if its data is an array of descriptors.
+    /// Returns true if the payload is an array of descriptors.
     pub fn has_descriptors(&self) -> bool {
         self.level == libc::SOL_SOCKET && matches!(self.kind, libc::SCM_RIGHTS | SCM_PIDFD)
     }
 }
 
-/// The pieces of ancillary data in `bytes`, as the kernel finds them.
+/// Parses the control messages in `bytes` the way the kernel does.
 ///
 /// # Errors
-/// `EINVAL` if one is shorter than its head or longer than what is left.
+///
+/// `EINVAL` if a message is shorter than its header or overruns the buffer.
 pub fn controls(bytes: &[u8]) -> Result<Vec<Control>, i32> {
     let mut found = Vec::new();
     let mut start = 0usize;
@@ -120,26 +121,26 @@ pub fn controls(bytes: &[u8]) -> Result<Vec<Control>, i32> {
     Ok(found)
 }
 
-/// `struct sock_filter`.
+/// Size of `struct sock_filter` in bytes.
 pub const FILTER_INSTRUCTION_BYTES: usize = 8;
-/// Most instructions of a packet filter (`BPF_MAXINSNS`).
+/// Maximum number of instructions in a packet filter (`BPF_MAXINSNS`).
 pub const FILTER_INSTRUCTIONS_MAX: usize = 4096;
 
-/// What is to be done with the value of a socket option.
+/// How the value of a socket option is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OptionValue {
-    /// Plain bytes.
+    /// The value is copied as plain bytes.
     Bytes,
-    /// A packet filter: `struct sock_fprog` with a pointer to instructions, which are passed on in its place.
+    /// A packet filter (`struct sock_fprog`). The instructions it points to are forwarded instead.
     Filter,
-    /// It has pointers or descriptors that cannot be passed on.
+    /// The value contains pointers or descriptors that cannot be forwarded.
     Refused,
-    /// A descriptor of the peer's process, which the call makes.
+    /// The call creates a pidfd for the peer process.
     Process,
 }
 
-/// What the value of `setsockopt` (`set`) or `getsockopt` is. Everything that has pointers in it must be known here: the
-/// deputy's kernel would follow them in the deputy's memory.
+/// Classifies an option value of `setsockopt` (if `set`) or `getsockopt`. Every option that contains pointers
+/// must be listed here, or home's kernel would dereference them in the deputy's memory.
 pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     const SO_ATTACH_BPF: i32 = 50;
     const SO_ATTACH_REUSEPORT_CBPF: i32 = 51;
@@ -156,11 +157,12 @@ pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     use OptionValue::{Bytes, Filter, Process, Refused};
     match (level, name) {
         (libc::SOL_SOCKET, libc::SO_ATTACH_FILTER | SO_ATTACH_REUSEPORT_CBPF) if set => Filter,
-        // The same number reads the filter back: as many instructions as there is room for, counted by the length.
+        // With `getsockopt`, the same option number reads the filter back, and the length counts instructions
+        // rather than bytes.
         (libc::SOL_SOCKET, SO_GET_FILTER) => Refused,
         (libc::SOL_SOCKET, SO_ATTACH_BPF | SO_ATTACH_REUSEPORT_EBPF) => Refused,
         (libc::IPPROTO_TCP, TCP_ZEROCOPY_RECEIVE) => Refused,
-        // Tables of packet filters (iptables, arptables, ebtables) and of the virtual server.
+        // Netfilter tables (iptables, arptables, ebtables) and IPVS.
         (libc::IPPROTO_IP, 64..=67 | 96..=99 | 128..=131 | 1024..) => Refused,
         (libc::IPPROTO_IPV6, 64 | 65 | 68 | 69 | 1024..) => Refused,
         (libc::SOL_SOCKET, SO_PEERPIDFD) if !set => Process,
@@ -171,7 +173,8 @@ pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     }
 }
 
-/// Whether a connection says only once that it has failed with this: to the first call that is made then, if that had done nothing yet.
+/// Returns true if a socket reports `errno` only once, to the next call that has not yet transferred any
+/// data.
 pub fn is_told_once(errno: i32) -> bool {
     const TOLD_ONCE: [i32; 6] = [
         libc::ECONNRESET,
@@ -203,7 +206,7 @@ mod tests {
         assert_eq!(found.len(), 2);
         assert!(found[0].has_descriptors() && !found[1].has_descriptors());
         assert_eq!((found[0].data(), found[1].data()), (16..20, 40..52));
-        // Less than a head at the end is nothing.
+        // Trailing bytes shorter than a header are ignored.
         bytes.extend([0; 15]);
         assert_eq!(controls(&bytes).unwrap().len(), 2);
         for length in [0, 15, 17 + 8, u64::MAX] {

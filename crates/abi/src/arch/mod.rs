@@ -1,4 +1,4 @@
-//! What differs between processor architectures.
+//! Architecture-specific definitions.
 
 pub mod x86_64;
 

@@ -8,10 +8,10 @@ pub mod portable;
 /// `AUDIT_ARCH_X86_64`, which a filter finds in `seccomp_data.arch`.
 pub const AUDIT_ARCH: u32 = 0xc000_003e;
 
-/// Set in the number of an x32 call, which shares the architecture's value.
+/// Bit set in x32 system call numbers. x32 has the same `AUDIT_ARCH` as x86-64.
 pub const X32_BIT: u32 = 0x4000_0000;
 
-/// Every call by its number, as a constant and with its name.
+/// Defines a number constant for each system call, and the table of call names.
 macro_rules! calls {
     ($($number:literal $constant:ident $name:literal)*) => {
         /// System call numbers.
@@ -20,7 +20,7 @@ macro_rules! calls {
             $(pub const $constant: u32 = $number;)*
         }
 
-        /// Every call with its name, by number.
+        /// All system calls and their names, sorted by number.
         pub const CALLS: &[Call] = &[$(Call { number: $number, name: $name }),*];
     };
 }

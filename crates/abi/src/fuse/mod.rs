@@ -1,12 +1,12 @@
-//! The format of FUSE messages, as in the kernel's `include/uapi/linux/fuse.h`, major version 7.
+//! The FUSE wire format, major version 7, as in the kernel's `include/uapi/linux/fuse.h`.
 //!
-//! Everything is in native byte order: both ends of a link are x86-64. Records are plain data without implicit padding;
-//! a request is a [`RequestHeader`], the record of its [`Opcode`] and then names (each ended by a NUL) or data. A reply is a
-//! [`ReplyHeader`], the reply's record and then data. A notification is a [`ReplyHeader`] whose `unique` is zero and
-//! whose `error` is a [`Notification`], with its record.
+//! All values are in native byte order, since both ends of a link are x86-64. Records are plain data without
+//! implicit padding. A request is a [`RequestHeader`], the record for its [`Opcode`], and then NUL-terminated
+//! names or data. A reply is a [`ReplyHeader`], the reply record and then data. A notification is a
+//! [`ReplyHeader`] whose `unique` is zero and whose `error` is a [`Notification`], followed by its record.
 //!
-//! In records, `handle` is the server's number of an open file or directory (`fh` in the kernel), `node` the server's
-//! number of an inode (`nodeid`), and times are seconds since the epoch with nanoseconds apart.
+//! In records, `handle` is the server's ID for an open file or directory (`fh` in the kernel) and `node` is
+//! the server's inode ID (`nodeid`). Times are seconds since the epoch, with nanoseconds in a separate field.
 
 mod records;
 
@@ -15,19 +15,19 @@ pub use records::*;
 /// Major version of the protocol.
 pub const VERSION_MAJOR: u32 = 7;
 
-/// Minor version that these records follow. Later ones only add to it.
+/// Minor version that these records follow. Later versions only add to the protocol.
 pub const VERSION_MINOR: u32 = 40;
 
-/// The minor version since which a name can expire without being given up (`EXPIRE_ONLY`).
+/// First minor version that can expire a dentry without dropping it (`EXPIRE_ONLY`).
 pub const MINOR_OF_EXPIRY: u32 = 38;
 
-/// The node id of the mount's root directory.
+/// Inode ID of the mount's root directory.
 pub const ROOT_NODE: u64 = 1;
 
-/// Least size of a buffer to read requests into, in bytes.
+/// Minimum size of a buffer for reading requests, in bytes.
 pub const READ_BUFFER_BYTES_MIN: usize = 8192;
 
-/// Longest name of a directory entry, in bytes without its NUL.
+/// Maximum length of a directory entry name in bytes, excluding the NUL.
 pub const NAME_BYTES_MAX: usize = 1024;
 
 /// Directory entries are padded to a multiple of this many bytes.
@@ -35,7 +35,7 @@ pub const ENTRY_ALIGNMENT: usize = 8;
 
 macro_rules! opcodes {
     ($($(#[$meta:meta])* $name:ident = $value:literal,)*) => {
-        /// What a request asks for.
+        /// The operation of a FUSE request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(u32)]
         pub enum Opcode {
@@ -46,7 +46,7 @@ macro_rules! opcodes {
             /// Every opcode, in ascending order.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// Reads the number in a [`RequestHeader`].
+            /// Decodes the opcode field of a [`RequestHeader`].
             pub fn from_wire(value: u32) -> Option<Self> {
                 Some(match value {
                     $($value => Self::$name,)*
@@ -58,112 +58,119 @@ macro_rules! opcodes {
 }
 
 opcodes! {
-    /// Find a name in a directory: a name, reply [`EntryReply`].
+    /// Looks up a name in a directory. Request: the name. Reply: [`EntryReply`].
     Lookup = 1,
-    /// Lookups of a node are forgotten: [`ForgetRequest`], no reply.
+    /// Decreases an inode's lookup count. Request: [`ForgetRequest`]. No reply.
     Forget = 2,
-    /// Attributes of a node: [`GetAttributesRequest`], reply [`AttributesReply`].
+    /// Gets an inode's attributes. Request: [`GetAttributesRequest`]. Reply: [`AttributesReply`].
     GetAttributes = 3,
-    /// Change attributes: [`SetAttributesRequest`], reply [`AttributesReply`].
+    /// Sets an inode's attributes. Request: [`SetAttributesRequest`]. Reply: [`AttributesReply`].
     SetAttributes = 4,
-    /// Target of a symbolic link; the reply is the target without a NUL.
+    /// Reads a symbolic link. Reply: the target, without a NUL.
     ReadLink = 5,
-    /// Make a symbolic link: its name, then its target, reply [`EntryReply`].
+    /// Creates a symbolic link. Request: name and target. Reply: [`EntryReply`].
     SymbolicLink = 6,
-    /// Make a file, FIFO, socket or device: [`MakeNodeRequest`] and a name, reply [`EntryReply`].
+    /// Creates a file, FIFO, socket or device. Request: [`MakeNodeRequest`] and a name. Reply:
+    /// [`EntryReply`].
     MakeNode = 8,
-    /// Make a directory: [`MakeDirectoryRequest`] and a name, reply [`EntryReply`].
+    /// Creates a directory. Request: [`MakeDirectoryRequest`] and a name. Reply: [`EntryReply`].
     MakeDirectory = 9,
-    /// Remove a name that is not a directory's: a name, no record in the reply.
+    /// Unlinks a non-directory. Request: the name. Empty reply.
     Unlink = 10,
-    /// Remove an empty directory: a name, no record in the reply.
+    /// Removes an empty directory. Request: the name. Empty reply.
     RemoveDirectory = 11,
-    /// [`RenameRequest`], old name, new name; no record in the reply.
+    /// Renames an entry. Request: [`RenameRequest`], old name, new name. Empty reply.
     Rename = 12,
-    /// Make a hard link: [`LinkRequest`] and a name, reply [`EntryReply`].
+    /// Creates a hard link. Request: [`LinkRequest`] and a name. Reply: [`EntryReply`].
     Link = 13,
-    /// Open a file: [`OpenRequest`], reply [`OpenReply`].
+    /// Opens a file. Request: [`OpenRequest`]. Reply: [`OpenReply`].
     Open = 14,
-    /// [`ReadRequest`]; the reply is data.
+    /// Reads from a file. Request: [`ReadRequest`]. Reply: the data.
     Read = 15,
-    /// [`WriteRequest`] and data, reply [`WriteReply`].
+    /// Writes to a file. Request: [`WriteRequest`] and data. Reply: [`WriteReply`].
     Write = 16,
-    /// Figures of the file system, reply [`FileSystemReply`].
+    /// Gets file system statistics. Reply: [`FileSystemReply`].
     FileSystem = 17,
-    /// An open file's last reference is gone: [`ReleaseRequest`], no record in the reply.
+    /// Releases an open file after its last reference is dropped. Request: [`ReleaseRequest`]. Empty reply.
     Release = 18,
-    /// [`SyncRequest`], no record in the reply.
+    /// Syncs a file. Request: [`SyncRequest`]. Empty reply.
     Sync = 20,
-    /// [`SetExtendedRequest`], name and value; no record in the reply.
+    /// Sets an xattr. Request: [`SetExtendedRequest`], name and value. Empty reply.
     SetExtended = 21,
-    /// [`GetExtendedRequest`] and a name; the reply is the value, or [`GetExtendedReply`] if the size was zero.
+    /// Gets an xattr. Request: [`GetExtendedRequest`] and a name. Reply: the value, or [`GetExtendedReply`]
+    /// if the size was zero.
     GetExtended = 22,
-    /// [`GetExtendedRequest`]; the reply is NUL-ended names, or [`GetExtendedReply`] if the size was zero.
+    /// Lists xattrs. Request: [`GetExtendedRequest`]. Reply: NUL-terminated names, or [`GetExtendedReply`] if
+    /// the size was zero.
     ListExtended = 23,
-    /// A name; no record in the reply.
+    /// Removes an xattr. Request: the name. Empty reply.
     RemoveExtended = 24,
-    /// A process closed one of its descriptors: [`FlushRequest`], no record in the reply.
+    /// Sent when a process closes a descriptor. Request: [`FlushRequest`]. Empty reply.
     Flush = 25,
-    /// Start of the conversation: [`InitRequest`], reply [`InitReply`].
+    /// Initial handshake. Request: [`InitRequest`]. Reply: [`InitReply`].
     Init = 26,
-    /// Open a directory: [`OpenRequest`], reply [`OpenReply`].
+    /// Opens a directory. Request: [`OpenRequest`]. Reply: [`OpenReply`].
     OpenDirectory = 27,
-    /// [`ReadRequest`]; the reply is [`DirectoryEntry`] records with names, each padded.
+    /// Reads a directory. Request: [`ReadRequest`]. Reply: padded [`DirectoryEntry`] records with names.
     ReadDirectory = 28,
     /// As [`Opcode::Release`], for a directory.
     ReleaseDirectory = 29,
     /// As [`Opcode::Sync`], for a directory.
     SyncDirectory = 30,
-    /// Who would conflict with a lock: [`LockRequest`], reply [`LockReply`].
+    /// Tests for a conflicting lock. Request: [`LockRequest`]. Reply: [`LockReply`].
     GetLock = 31,
-    /// Take or drop a lock without waiting: [`LockRequest`], no record in the reply.
+    /// Acquires or releases a lock without blocking. Request: [`LockRequest`]. Empty reply.
     SetLock = 32,
-    /// Take or drop a lock and wait for it: [`LockRequest`], no record in the reply.
+    /// Acquires or releases a lock, blocking if necessary. Request: [`LockRequest`]. Empty reply.
     SetLockWait = 33,
-    /// May the caller access this node: [`AccessRequest`], no record in the reply.
+    /// Checks the caller's permissions on an inode. Request: [`AccessRequest`]. Empty reply.
     Access = 34,
-    /// Make and open a file: [`CreateRequest`] and a name, reply [`EntryReply`] followed by [`OpenReply`].
+    /// Creates and opens a file. Request: [`CreateRequest`] and a name. Reply: [`EntryReply`] followed by
+    /// [`OpenReply`].
     Create = 35,
-    /// A request's caller has a signal: [`InterruptRequest`], no reply.
+    /// Interrupts a request whose caller received a signal. Request: [`InterruptRequest`]. No reply.
     Interrupt = 36,
-    /// Map a block of a file (block-device mounts only): [`BlockMapRequest`].
+    /// Maps a file block to a device block (block-device mounts only). Request: [`BlockMapRequest`].
     BlockMap = 37,
-    /// The mount is gone.
+    /// Sent when the file system is unmounted.
     Destroy = 38,
-    /// [`IoctlRequest`] and data, reply [`IoctlReply`] and data.
+    /// Performs an `ioctl`. Request: [`IoctlRequest`] and data. Reply: [`IoctlReply`] and data.
     Ioctl = 39,
-    /// [`PollRequest`], reply [`PollReply`].
+    /// Polls an open file. Request: [`PollRequest`]. Reply: [`PollReply`].
     Poll = 40,
-    /// Data that a [`Notification::Retrieve`] asked for; no reply.
+    /// Carries the data requested by [`Notification::Retrieve`]. No reply.
     NotifyReply = 41,
-    /// Many lookups are forgotten: [`BatchForgetRequest`] and [`ForgetOne`] records, no reply.
+    /// Decreases several lookup counts. Request: [`BatchForgetRequest`] and [`ForgetOne`] records. No reply.
     BatchForget = 42,
-    /// [`AllocateRequest`], no record in the reply.
+    /// Performs `fallocate`. Request: [`AllocateRequest`]. Empty reply.
     Allocate = 43,
-    /// [`ReadRequest`]; the reply is [`DirectoryEntryPlus`] records with names, each padded.
+    /// Reads a directory with attributes. Request: [`ReadRequest`]. Reply: padded [`DirectoryEntryPlus`]
+    /// records with names.
     ReadDirectoryPlus = 44,
-    /// [`Rename2Request`], old name, new name; no record in the reply.
+    /// Renames an entry, with flags. Request: [`Rename2Request`], old name, new name. Empty reply.
     Rename2 = 45,
-    /// `SEEK_DATA` and `SEEK_HOLE`: [`SeekRequest`], reply [`SeekReply`].
+    /// Performs `SEEK_DATA` or `SEEK_HOLE`. Request: [`SeekRequest`]. Reply: [`SeekReply`].
     Seek = 46,
-    /// [`CopyRangeRequest`], reply [`WriteReply`].
+    /// Performs `copy_file_range`. Request: [`CopyRangeRequest`]. Reply: [`WriteReply`].
     CopyRange = 47,
-    /// Map a file into a DAX window; not used here.
+    /// Maps a file into a DAX window. Unused by afield.
     SetupMapping = 48,
-    /// Unmap from a DAX window; not used here.
+    /// Unmaps a file from a DAX window. Unused by afield.
     RemoveMapping = 49,
-    /// Write out the whole file system: 8 bytes of nothing, no record in the reply.
+    /// Syncs the whole file system. Request: 8 bytes of padding. Empty reply.
     SyncFileSystem = 50,
-    /// Make and open a file without a name: [`CreateRequest`], reply [`EntryReply`] followed by [`OpenReply`].
+    /// Creates and opens an unnamed file. Request: [`CreateRequest`]. Reply: [`EntryReply`] followed by
+    /// [`OpenReply`].
     TemporaryFile = 51,
-    /// `statx` beyond plain attributes: [`StatxRequest`], reply [`StatxReply`].
+    /// Gets `statx` fields beyond the basic attributes. Request: [`StatxRequest`]. Reply: [`StatxReply`].
     Statx = 52,
-    /// [`CopyRangeRequest`], reply [`CopyRange64Reply`].
+    /// Performs `copy_file_range` with a 64-bit result. Request: [`CopyRangeRequest`]. Reply:
+    /// [`CopyRange64Reply`].
     CopyRange64 = 53,
 }
 
 impl Opcode {
-    /// True for requests that give, take or move names in directories.
+    /// Returns true for requests that create, remove or rename directory entries.
     pub fn changes_names(self) -> bool {
         matches!(
             self,
@@ -180,31 +187,31 @@ impl Opcode {
     }
 }
 
-/// What a server tells the kernel unasked; the number stands in [`ReplyHeader::error`].
+/// An unsolicited message from the server to the kernel. The code is stored in [`ReplyHeader::error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(i32)]
 pub enum Notification {
     /// A polled file may have become ready: [`NotifyPoll`].
     Poll = 1,
-    /// Drop a node's cached attributes and data: [`NotifyInvalidateNode`].
+    /// Invalidates an inode's cached attributes and data: [`NotifyInvalidateNode`].
     InvalidateNode = 2,
-    /// Drop a cached name: [`NotifyInvalidateEntry`], name and NUL.
+    /// Invalidates a dentry: [`NotifyInvalidateEntry`], name and NUL.
     InvalidateEntry = 3,
-    /// Put data into a file's cache: [`NotifyStore`] and data.
+    /// Stores data in a file's page cache: [`NotifyStore`] and data.
     Store = 4,
-    /// Ask for data in a file's cache: [`NotifyRetrieve`].
+    /// Requests data from a file's page cache: [`NotifyRetrieve`].
     Retrieve = 5,
-    /// A name is gone, and its node with it if that is not in use: [`NotifyDelete`], name and NUL.
+    /// Deletes a dentry, and its inode if unused: [`NotifyDelete`], name and NUL.
     Delete = 6,
-    /// Send pending requests again.
+    /// Asks the kernel to resend pending requests.
     Resend = 7,
 }
 
 /// Bits of [`InitRequest::flags`] and [`InitReply::flags`] (low half) with `flags2` (high half).
 pub mod init_flag {
-    /// Several reads of a file at once.
+    /// Allows concurrent reads of a file.
     pub const ASYNC_READ: u64 = 1 << 0;
-    /// POSIX record locks are the server's.
+    /// The server implements POSIX record locks.
     pub const POSIX_LOCKS: u64 = 1 << 1;
     /// `O_TRUNC` is passed to the server's open.
     pub const ATOMIC_O_TRUNC: u64 = 1 << 3;
@@ -212,45 +219,45 @@ pub mod init_flag {
     pub const BIG_WRITES: u64 = 1 << 5;
     /// The server applies the caller's umask.
     pub const DONT_MASK: u64 = 1 << 6;
-    /// `flock` is the server's.
+    /// The server implements `flock`.
     pub const FLOCK_LOCKS: u64 = 1 << 10;
-    /// `ioctl` on directories is passed on.
+    /// `ioctl` on directories is forwarded to the server.
     pub const HAS_IOCTL_DIRECTORY: u64 = 1 << 11;
-    /// A changed time or size of modification drops cached pages.
+    /// A change of mtime or size invalidates cached pages.
     pub const AUTO_INVALIDATE_DATA: u64 = 1 << 12;
-    /// `READDIRPLUS` is understood.
+    /// `READDIRPLUS` is supported.
     pub const DO_READDIRPLUS: u64 = 1 << 13;
     /// The kernel chooses between `READDIR` and `READDIRPLUS`.
     pub const READDIRPLUS_AUTO: u64 = 1 << 14;
-    /// Direct I/O in several requests at once.
+    /// Allows concurrent direct I/O requests.
     pub const ASYNC_DIRECT_IO: u64 = 1 << 15;
-    /// Writes are gathered in the page cache.
+    /// Writes are buffered in the page cache.
     pub const WRITEBACK_CACHE: u64 = 1 << 16;
-    /// Lookups and listings of one directory at the same time.
+    /// Allows concurrent lookups and listings in one directory.
     pub const PARALLEL_DIRECTORY_OPERATIONS: u64 = 1 << 18;
-    /// The server removes set-id bits and capabilities on write, chown and truncate, always.
+    /// The server always clears set-id bits and capabilities on write, chown and truncate.
     pub const HANDLE_KILLPRIV: u64 = 1 << 19;
     /// The kernel evaluates POSIX access control lists.
     pub const POSIX_ACL: u64 = 1 << 20;
-    /// [`max_pages`](super::InitReply::max_pages) counts.
+    /// The [`max_pages`](super::InitReply::max_pages) field is valid.
     pub const MAX_PAGES: u64 = 1 << 22;
     /// Targets of symbolic links are cached.
     pub const CACHE_SYMLINKS: u64 = 1 << 23;
-    /// Cached pages are only dropped by notification.
+    /// Cached pages are invalidated only by explicit notification.
     pub const EXPLICIT_INVALIDATE_DATA: u64 = 1 << 25;
-    /// Submounts are mounted by themselves.
+    /// The kernel automounts submounts.
     pub const SUBMOUNTS: u64 = 1 << 27;
-    /// The server removes set-id bits as told by request flags.
+    /// The server clears set-id bits when the request's flags ask for it.
     pub const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
-    /// [`SetExtendedRequest`](super::SetExtendedRequest) has its long form.
+    /// [`SetExtendedRequest`](super::SetExtendedRequest) uses the extended layout.
     pub const SETXATTR_EXTENDED: u64 = 1 << 29;
-    /// `flags2` counts.
+    /// The `flags2` field is valid.
     pub const INIT_EXTENDED: u64 = 1 << 30;
-    /// Shared mappings of files opened with [`DIRECT_IO`](super::open_reply_flag::DIRECT_IO).
+    /// Allows shared mappings of files opened with [`DIRECT_IO`](super::open_reply_flag::DIRECT_IO).
     pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
-    /// Files may be backed by descriptors of the server.
+    /// File I/O may be passed through to backing files that the server provides.
     pub const PASSTHROUGH: u64 = 1 << 37;
-    /// [`request_timeout`](super::InitReply::request_timeout) counts.
+    /// The [`request_timeout`](super::InitReply::request_timeout) field is valid.
     pub const REQUEST_TIMEOUT: u64 = 1 << 42;
 }
 
@@ -258,49 +265,51 @@ pub mod init_flag {
 pub mod open_reply_flag {
     /// Bypass the page cache: every read and write is a request.
     pub const DIRECT_IO: u32 = 1 << 0;
-    /// Keep what is cached of the file.
+    /// Do not invalidate the file's page cache on open.
     pub const KEEP_CACHE: u32 = 1 << 1;
     /// Cache the directory's entries.
     pub const CACHE_DIRECTORY: u32 = 1 << 3;
-    /// The file has no position at all.
+    /// The file is stream-like and has no file position.
     pub const STREAM: u32 = 1 << 4;
-    /// Direct writes of one node may overlap in time.
+    /// Allows concurrent direct writes to one inode.
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
     /// Reads and writes go to the backing file.
     pub const PASSTHROUGH: u32 = 1 << 7;
-    /// Home's word to a session, which the kernel does not get to see: writes may be [behind](super::write_flag::BEHIND).
+    /// afield extension, set by home and hidden from the kernel: [write-behind](super::write_flag::BEHIND) is
+    /// allowed.
     pub const BEHIND: u32 = 1 << 31;
-    /// From home to the session, hidden from the kernel: home has made the file, and has [locked it](super::CREATE_LOCKED).
+    /// afield extension, set by home and hidden from the kernel: home created the file and [locked
+    /// it](super::CREATE_LOCKED).
     pub const LOCKED: u32 = 1 << 30;
 }
 
 /// Bits of [`SetAttributesRequest::valid`]: which fields are to be set.
 pub mod set_flag {
-    /// `mode` is set.
+    /// Set `mode`.
     pub const MODE: u32 = 1 << 0;
-    /// `uid` is set.
+    /// Set `uid`.
     pub const UID: u32 = 1 << 1;
-    /// `gid` is set.
+    /// Set `gid`.
     pub const GID: u32 = 1 << 2;
-    /// `size` is set: truncate.
+    /// Truncate the file to `size`.
     pub const SIZE: u32 = 1 << 3;
-    /// `atime` is set.
+    /// Set `atime`.
     pub const ACCESS_TIME: u32 = 1 << 4;
-    /// `mtime` is set.
+    /// Set `mtime`.
     pub const MODIFY_TIME: u32 = 1 << 5;
     /// `handle` is the open file that the call was made on.
     pub const HANDLE: u32 = 1 << 6;
-    /// `atime` is set to the server's current time.
+    /// Set `atime` to the server's current time.
     pub const ACCESS_TIME_NOW: u32 = 1 << 7;
-    /// `mtime` is set to the server's current time.
+    /// Set `mtime` to the server's current time.
     pub const MODIFY_TIME_NOW: u32 = 1 << 8;
     /// `lock_owner` is valid.
     pub const LOCK_OWNER: u32 = 1 << 9;
-    /// `ctime` is set (a kernel with a write-back cache says so).
+    /// Set `ctime`. The kernel sends this when the write-back cache is enabled.
     pub const CHANGE_TIME: u32 = 1 << 10;
-    /// Set-id bits go, as the caller may not keep them.
+    /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 11;
-    /// A session's word to home, which a kernel never says: nobody waits for it, and there is a reply only if it fails.
+    /// afield extension, set by the session: the request is asynchronous, and home replies only on failure.
     pub const BEHIND: u32 = 1 << 31;
 }
 
@@ -309,34 +318,36 @@ pub const GET_HANDLE: u32 = 1 << 0;
 
 /// Bits of [`ReleaseRequest::release_flags`].
 pub mod release_flag {
-    /// Flush as well.
+    /// Flush the file before releasing it.
     pub const FLUSH: u32 = 1 << 0;
     /// Drop the open file's `flock` lock.
     pub const FLOCK_UNLOCK: u32 = 1 << 1;
-    /// A session's word to home, which a kernel never says: nobody uses it now. It is to be closed, and opened again when it is used
-    /// by its number; an error says that it stays open.
+    /// afield extension, set by the session: the file is idle. Home closes it and reopens it on the next use
+    /// of the handle. An error reply means that the file stays open.
     pub const REST: u32 = 1 << 31;
 }
 
 /// Bit of [`LockRequest::flags`]: a `flock` lock, not a POSIX record lock.
 pub const LOCK_FLOCK: u32 = 1 << 0;
 
-/// Bit of a [`LockRequest`]'s flags that a session adds to the kernel's: the caller used a lock of an open file description
-/// (`F_OFD_SETLK` and its kin), which the kernel's request does not tell.
+/// [`LockRequest`] flag set by the session: the caller used an open file description lock (`F_OFD_SETLK` and
+/// related commands), which the kernel's request does not indicate.
 pub const LOCK_DESCRIPTION: u32 = 1 << 31;
 
-/// Bit of a [`FlushRequest`]'s flags that a session sets: `close` has returned to the caller already. The reply only confirms the writes before it.
+/// [`FlushRequest`] flag set by the session: `close` has already returned to the caller. The reply only
+/// acknowledges earlier writes.
 pub const FLUSH_BEHIND: u32 = 1;
 
-/// Bit of a [`LockRequest`]'s flags that a session adds to the kernel's: it drops a lock, and the caller has gone on already. There is no reply.
+/// [`LockRequest`] flag set by the session: an asynchronous unlock whose caller has already continued. There
+/// is no reply.
 pub const LOCK_BEHIND: u32 = 1 << 30;
 
-/// Bit of an [`AccessRequest`]'s mask that a session adds to the kernel's: if it is permitted, the directory becomes the
-/// caller's working directory.
+/// [`AccessRequest`] mask bit set by the session: if access is granted, the directory becomes the caller's
+/// working directory.
 pub const ACCESS_DIRECTORY: u32 = 1 << 31;
 
-/// Another such bit, beside [`ACCESS_DIRECTORY`]: the caller's job begins there, where its deputy is already. It is not asked whether
-/// that is permitted, which natively nobody asks either, and there is no reply.
+/// Mask bit set together with [`ACCESS_DIRECTORY`]: the directory is the job's initial working directory,
+/// which its deputy already has. There is no permission check, as in a native run, and no reply.
 pub const ACCESS_BEGINS: u32 = 1 << 30;
 
 /// Bits of [`WriteRequest::write_flags`].
@@ -345,55 +356,57 @@ pub mod write_flag {
     pub const CACHE: u32 = 1 << 0;
     /// `lock_owner` is valid.
     pub const LOCK_OWNER: u32 = 1 << 1;
-    /// Set-id bits go, as the caller may not keep them.
+    /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 2;
-    /// A session's word to home: the caller has been told already that all of it is written. Home writes before it takes
-    /// anything later from the node, and answers only what fails, takes long, or [asks](ASKS).
+    /// Write-behind, set by the session: the write has already been reported to the caller as complete. Home
+    /// performs it before handling any later message from the node, and replies only if it fails, is slow, or
+    /// [requests a reply](ASKS).
     pub const BEHIND: u32 = 1 << 31;
-    /// A session's word to home: the answer is to say whether later writes may be [behind](BEHIND).
+    /// Set by the session: requests a reply that states whether later writes may use [write-behind](BEHIND).
     pub const ASKS: u32 = 1 << 30;
-    /// A session's word to home: the data does not follow, it is in shared memory.
+    /// Set by the session: the data is in shared memory instead of following the request.
     pub const SHARED: u32 = 1 << 29;
 }
 
-/// Bit of [`WriteReply::padding`], home's word to a session, which the kernel does not get to see: later writes may be
-/// [behind](write_flag::BEHIND).
+/// Bit of [`WriteReply::padding`], set by home and hidden from the kernel: later writes may use
+/// [write-behind](write_flag::BEHIND).
 pub const WRITE_AMPLE: u32 = 1 << 0;
 
 /// Bit of [`ReadRequest::read_flags`]: `lock_owner` is valid.
 pub const READ_LOCK_OWNER: u32 = 1 << 1;
 
-/// Bit of [`ReadRequest::read_flags`], a session's word to home: the data is to be put into shared memory, and the reply is a
+/// Bit of [`ReadRequest::read_flags`], set by the session: home reads into shared memory and replies with a
 /// [`SharedReadReply`].
 pub const READ_SHARED: u32 = 1 << 31;
 
-/// Bit of [`ReadRequest::read_flags`], with [`READ_SHARED`]: home is to hand over the file that is read, if it may.
+/// Bit of [`ReadRequest::read_flags`], used with [`READ_SHARED`]: asks home to pass the file's descriptor to
+/// the session, if allowed.
 pub const READ_HAND_OVER: u32 = 1 << 30;
 
 /// Bits of [`SharedReadReply::flags`].
 pub mod shared_read_flag {
-    /// The file was handed over.
+    /// Home passed the file's descriptor to the session.
     pub const HANDED_OVER: u32 = 1 << 0;
 }
 
-/// A command of `ioctl` on files that home executes.
+/// A file `ioctl` command that home supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileControl {
-    /// Its number, as the caller has it.
+    /// The command number as passed by the caller.
     pub command: u32,
-    /// How much memory it takes or gives.
+    /// Size of the argument buffer in bytes.
     pub bytes: usize,
-    /// It takes it: something is set.
+    /// Whether the command sets a value, so that the buffer is an input.
     pub sets: bool,
 }
 
 impl FileControl {
-    /// All there are. They are harmless, or subject to the owner's rights.
+    /// All supported commands. Each is either harmless or subject to the owner's permissions.
     pub const ALL: [Self; 5] = [
-        // FS_IOC_GETFLAGS and FS_IOC_SETFLAGS say "long" in their numbers but mean "int".
+        // FS_IOC_GETFLAGS and FS_IOC_SETFLAGS encode the size of a `long` but take an `int`.
         Self::new(0x8008_6601, 4, false),
         Self::new(0x4008_6602, 4, true),
-        // FS_IOC_GETVERSION, the same.
+        // FS_IOC_GETVERSION also takes an `int`.
         Self::new(0x8008_7601, 4, false),
         // FS_IOC_FSGETXATTR, FS_IOC_FSSETXATTR
         Self::new(0x801c_581f, 28, false),
@@ -404,7 +417,8 @@ impl FileControl {
         Self { command, bytes, sets }
     }
 
-    /// What a request asks for. `None` for all that no file has: the answer is `ENOTTY`, by which programs find out that it is no terminal.
+    /// Returns the command of `request`, or `None` if it is unsupported. The reply is then `ENOTTY`, which is
+    /// how programs detect that a file is not a terminal.
     pub fn asked(request: &IoctlRequest) -> Option<Self> {
         let other_sizes =
             ioctl_flag::COMPAT | ioctl_flag::BITS_32 | ioctl_flag::COMPAT_X32 | ioctl_flag::UNRESTRICTED;
@@ -414,16 +428,17 @@ impl FileControl {
     }
 }
 
-/// A request of device control that is a directory's `flock`, whose operation is the argument: the kernel keeps such locks to itself.
+/// Private `ioctl` command for `flock` on a directory, with the operation as its argument. The kernel does
+/// not forward directory locks to FUSE servers.
 pub const FLOCK_DIRECTORY: u32 = 0xfa66;
 
 /// Bits of [`IoctlRequest::flags`] and [`IoctlReply::flags`].
 pub mod ioctl_flag {
     /// A 32-bit caller on a 64-bit machine.
     pub const COMPAT: u32 = 1 << 0;
-    /// Not restricted to the sizes that the command's number tells.
+    /// The data size is not restricted to the size encoded in the command number.
     pub const UNRESTRICTED: u32 = 1 << 1;
-    /// The kernel is to try again with the vectors in the reply.
+    /// Asks the kernel to retry with the iovecs in the reply.
     pub const RETRY: u32 = 1 << 2;
     /// A 32-bit command.
     pub const BITS_32: u32 = 1 << 3;
@@ -441,30 +456,32 @@ pub const SYNC_DATA_ONLY: u32 = 1 << 0;
 
 /// Bits of [`Attributes::flags`].
 pub mod attribute_flag {
-    /// DAX is to be used.
+    /// Enables DAX for the inode.
     pub const DAX: u32 = 1 << 1;
 }
 
-/// Bit of [`OpenRequest::open_flags`] and [`CreateRequest::open_flags`]: set-id bits go if the file is truncated.
+/// Bit of [`OpenRequest::open_flags`] and [`CreateRequest::open_flags`]: clear the set-id bits if the file is
+/// truncated.
 pub const OPEN_KILL_SUIDGID: u32 = 1 << 0;
 
-/// Bit of [`SetExtendedRequest::extended_flags`]: the set-group-id bit goes with a new access control list.
+/// Bit of [`SetExtendedRequest::extended_flags`]: clear the set-group-id bit when setting an ACL.
 pub const SET_EXTENDED_ACL_KILL_SGID: u32 = 1 << 0;
 
-/// Bit of [`NotifyInvalidateEntry::flags`]: the name expires but is not dropped.
+/// Bit of [`NotifyInvalidateEntry::flags`]: expire the dentry without dropping it.
 pub const EXPIRE_ONLY: u32 = 1 << 0;
 
 /// Flag that `execve` adds to an open file's flags when it opens a program (`__FMODE_EXEC`).
 pub const OPEN_FOR_EXECUTION: u32 = 0x20;
 
-/// Bit of an [`OpenRequest`]'s `open_flags` that a session sets: the caller has been told already that the file is open, so it is to be
-/// opened before anything later is done, and nothing said of its contents.
+/// Bit of an [`OpenRequest`]'s `open_flags`, set by the session: the caller's `open` has already returned.
+/// Home must open the file before handling any later request, and sends no information about its contents.
 pub const OPEN_PROMISED: u32 = 1 << 31;
 
-/// Bit of a [`CreateRequest`]'s `open_flags` that a session sets: if home makes the file, it locks it at once (`flock`, exclusively).
+/// Bit of a [`CreateRequest`]'s `open_flags`, set by the session: if home creates the file, it immediately
+/// takes an exclusive `flock` on it.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
-/// Flag of [`Attributes`] that home adds for the session: reading does not change the time of access, for the next hour.
+/// [`Attributes`] flag set by home for the session: reads will not update the atime for the next hour.
 pub const ATTRIBUTES_SETTLED: u32 = 1 << 31;
 
 /// A device number in the 32-bit encoding of [`Attributes::device`] and [`MakeNodeRequest::device`].
@@ -472,7 +489,7 @@ pub fn device_number(major: u32, minor: u32) -> u32 {
     (minor & 0xff) | ((major & 0xfff) << 8) | ((minor & !0xff) << 12)
 }
 
-/// Major and minor number from the encoding of [`device_number`].
+/// Decodes a [`device_number`] into its major and minor numbers.
 pub fn device_parts(number: u32) -> (u32, u32) {
     (
         (number >> 8) & 0xfff,
@@ -480,7 +497,7 @@ pub fn device_parts(number: u32) -> (u32, u32) {
     )
 }
 
-/// Bytes that a directory entry with a head of `head` bytes and a name of `name` bytes takes with its padding.
+/// Returns the padded size of a directory entry with a `head`-byte header and a `name`-byte name.
 pub fn entry_bytes(head: usize, name: usize) -> usize {
     (head + name).next_multiple_of(ENTRY_ALIGNMENT)
 }

@@ -1,8 +1,8 @@
-//! The records of requests, replies and notifications, as `struct fuse_*` in `linux/fuse.h` has them.
+//! Request, reply and notification records, matching `struct fuse_*` in `linux/fuse.h`.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Defines records and holds each to its size in the kernel.
+/// Defines record types and asserts that each has the size of the kernel's struct.
 macro_rules! records {
     ($($(#[$meta:meta])* $name:ident, $bytes:literal {
         $($(#[$field_meta:meta])* $field:ident: $type:ty,)*
@@ -20,15 +20,15 @@ macro_rules! records {
 }
 
 records! {
-    /// Head of every request.
+    /// Header of every request.
     RequestHeader, 40 {
-        /// Bytes of the whole request, this header included.
+        /// Total request size in bytes, including this header.
         length: u32,
         /// An [`Opcode`](super::Opcode).
         opcode: u32,
         /// Pairs the request with its reply.
         unique: u64,
-        /// Node that the request is about.
+        /// ID of the inode that the request operates on.
         node: u64,
         /// File-system user id of the caller.
         uid: u32,
@@ -36,23 +36,23 @@ records! {
         gid: u32,
         /// Process id of the caller, zero if it is in another pid namespace.
         pid: u32,
-        /// Extensions at the end of the request, in units of 8 bytes.
+        /// Length of the extensions at the end of the request, in units of 8 bytes.
         extension_length: u16,
-        /// Zero.
+        /// Padding; zero.
         padding: u16,
     }
 
-    /// Head of every reply and notification.
+    /// Header of every reply and notification.
     ReplyHeader, 16 {
-        /// Bytes of the whole reply, this header included.
+        /// Total reply size in bytes, including this header.
         length: u32,
         /// Zero or a negated errno; in notifications a [`Notification`](super::Notification).
         error: i32,
-        /// As in the request; zero in notifications.
+        /// ID of the request being answered; zero in notifications.
         unique: u64,
     }
 
-    /// What `stat` shows.
+    /// Inode attributes, as reported by `stat`.
     Attributes, 88 {
         /// Inode number.
         inode: u64,
@@ -60,11 +60,11 @@ records! {
         size: u64,
         /// Allocated space in units of 512 bytes.
         blocks: u64,
-        /// Last access, seconds.
+        /// Access time in seconds.
         atime: u64,
-        /// Last modification, seconds.
+        /// Modification time in seconds.
         mtime: u64,
-        /// Last change of attributes, seconds.
+        /// Status change time in seconds.
         ctime: u64,
         /// Nanoseconds of `atime`.
         atime_nanoseconds: u32,
@@ -74,11 +74,11 @@ records! {
         ctime_nanoseconds: u32,
         /// File type and permissions.
         mode: u32,
-        /// Count of hard links.
+        /// Number of hard links.
         links: u32,
-        /// Owner.
+        /// Owner's user ID.
         uid: u32,
-        /// Group.
+        /// Group ID.
         gid: u32,
         /// Device number of a device, in the kernel's 32-bit encoding ([`device_number`](super::device_number)).
         device: u32,
@@ -88,69 +88,69 @@ records! {
         flags: u32,
     }
 
-    /// A name was found or made.
+    /// Reply to a request that looks up or creates a directory entry.
     EntryReply, 128 {
-        /// Its node; zero says that there is no such name, for `entry_valid`.
+        /// Inode ID. Zero denotes a negative entry, cacheable for `entry_valid`.
         node: u64,
-        /// Tells apart nodes that use the same id one after the other.
+        /// Distinguishes inodes that reuse the same ID.
         generation: u64,
-        /// How long the name may be cached, seconds.
+        /// Cache timeout of the entry in seconds.
         entry_valid: u64,
-        /// How long the attributes may be cached, seconds.
+        /// Cache timeout of the attributes in seconds.
         attributes_valid: u64,
         /// Nanoseconds of `entry_valid`.
         entry_valid_nanoseconds: u32,
         /// Nanoseconds of `attributes_valid`.
         attributes_valid_nanoseconds: u32,
-        /// The node's attributes.
+        /// The inode's attributes.
         attributes: Attributes,
     }
 
-    /// One lookup count to take off, the header's node being the node.
+    /// Decreases the lookup count of the inode in the request header.
     ForgetRequest, 8 {
-        /// How many lookups are forgotten.
+        /// Amount to subtract from the lookup count.
         lookups: u64,
     }
 
-    /// One of many lookup counts to take off.
+    /// One element of a `BATCH_FORGET` request.
     ForgetOne, 16 {
-        /// The node.
+        /// Inode ID.
         node: u64,
-        /// How many lookups are forgotten.
+        /// Amount to subtract from the lookup count.
         lookups: u64,
     }
 
-    /// Head of many lookup counts to take off.
+    /// Header of a request that decreases several lookup counts.
     BatchForgetRequest, 8 {
-        /// How many [`ForgetOne`] follow.
+        /// Number of [`ForgetOne`] records that follow.
         count: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Asks for attributes.
+    /// Requests an inode's attributes.
     GetAttributesRequest, 16 {
         /// [`GET_HANDLE`](super::GET_HANDLE) or zero.
         flags: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
-        /// The open file, if so flagged.
+        /// File handle; valid if `GET_HANDLE` is set.
         handle: u64,
     }
 
-    /// Attributes of a node.
+    /// Reply carrying an inode's attributes.
     AttributesReply, 104 {
-        /// How long they may be cached, seconds.
+        /// Cache timeout of the attributes in seconds.
         valid: u64,
         /// Nanoseconds of `valid`.
         valid_nanoseconds: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
-        /// The attributes.
+        /// The inode's attributes.
         attributes: Attributes,
     }
 
-    /// Makes a file of any type but a directory or link.
+    /// Creates a file of any type except a directory or symbolic link.
     MakeNodeRequest, 16 {
         /// File type and permissions.
         mode: u32,
@@ -158,57 +158,57 @@ records! {
         device: u32,
         /// The caller's file mode creation mask.
         umask: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Makes a directory.
+    /// Creates a directory.
     MakeDirectoryRequest, 8 {
-        /// Permissions.
+        /// Permission bits.
         mode: u32,
         /// The caller's file mode creation mask.
         umask: u32,
     }
 
-    /// Renames; the header's node is the old directory.
+    /// Renames an entry. The header's inode is the source directory.
     RenameRequest, 8 {
-        /// Node of the new directory.
+        /// Inode ID of the destination directory.
         new_directory: u64,
     }
 
-    /// Renames with flags; the header's node is the old directory.
+    /// Renames an entry, with flags. The header's inode is the source directory.
     Rename2Request, 16 {
-        /// Node of the new directory.
+        /// Inode ID of the destination directory.
         new_directory: u64,
         /// `RENAME_*` flags.
         flags: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Makes a hard link; the header's node is the directory.
+    /// Creates a hard link. The header's inode is the directory of the new link.
     LinkRequest, 8 {
-        /// Node that gets another name.
+        /// ID of the inode to link to.
         old_node: u64,
     }
 
-    /// Changes attributes.
+    /// Changes an inode's attributes.
     SetAttributesRequest, 88 {
         /// Bits of [`set_flag`](super::set_flag).
         valid: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
-        /// The open file, if so flagged.
+        /// File handle; valid if `set_flag::HANDLE` is set.
         handle: u64,
         /// Size in bytes.
         size: u64,
-        /// Owner of locks, if so flagged.
+        /// Lock owner; valid if `set_flag::LOCK_OWNER` is set.
         lock_owner: u64,
-        /// Last access, seconds.
+        /// Access time in seconds.
         atime: u64,
-        /// Last modification, seconds.
+        /// Modification time in seconds.
         mtime: u64,
-        /// Last change of attributes, seconds.
+        /// Status change time in seconds.
         ctime: u64,
         /// Nanoseconds of `atime`.
         atime_nanoseconds: u32,
@@ -216,31 +216,31 @@ records! {
         mtime_nanoseconds: u32,
         /// Nanoseconds of `ctime`.
         ctime_nanoseconds: u32,
-        /// Permissions.
+        /// Permission bits.
         mode: u32,
-        /// Zero.
+        /// Unused; zero.
         unused4: u32,
-        /// Owner.
+        /// Owner's user ID.
         uid: u32,
-        /// Group.
+        /// Group ID.
         gid: u32,
-        /// Zero.
+        /// Unused; zero.
         unused5: u32,
     }
 
     /// Opens a file or directory.
     OpenRequest, 8 {
-        /// Flags of `open`, without those that make files.
+        /// `open` flags, excluding the file creation flags.
         flags: u32,
         /// [`OPEN_KILL_SUIDGID`](super::OPEN_KILL_SUIDGID) or zero.
         open_flags: u32,
     }
 
-    /// Makes and opens a file.
+    /// Creates and opens a file.
     CreateRequest, 16 {
         /// Flags of `open`.
         flags: u32,
-        /// Permissions.
+        /// Permission bits.
         mode: u32,
         /// The caller's file mode creation mask.
         umask: u32,
@@ -248,309 +248,316 @@ records! {
         open_flags: u32,
     }
 
-    /// A file or directory was opened.
+    /// Reply to opening a file or directory.
     OpenReply, 16 {
-        /// The server's number for it.
+        /// File handle assigned by the server.
         handle: u64,
         /// Bits of [`open_reply_flag`](super::open_reply_flag).
         open_flags: u32,
-        /// Descriptor of the backing file with [`open_reply_flag::PASSTHROUGH`](super::open_reply_flag::PASSTHROUGH), else zero.
+        /// Backing file ID if [`open_reply_flag::PASSTHROUGH`](super::open_reply_flag::PASSTHROUGH) is set,
+        /// otherwise zero.
         backing: i32,
     }
 
-    /// The last reference to an open file is gone.
+    /// Sent when the last reference to an open file is dropped.
     ReleaseRequest, 24 {
-        /// The open file.
+        /// File handle.
         handle: u64,
         /// Flags of the open file.
         flags: u32,
         /// Bits of [`release_flag`](super::release_flag).
         release_flags: u32,
-        /// Owner of locks.
+        /// Lock owner ID.
         lock_owner: u64,
     }
 
-    /// A process closed a descriptor.
+    /// Sent when a process closes a descriptor.
     FlushRequest, 24 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// Zero, or a session's [`FLUSH_BEHIND`](super::FLUSH_BEHIND).
+        /// Zero, or [`FLUSH_BEHIND`](super::FLUSH_BEHIND) if set by the session.
         flags: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
-        /// The closing process as owner of record locks.
+        /// Record lock owner ID of the closing process.
         lock_owner: u64,
     }
 
     /// Reads a file or directory.
     ReadRequest, 40 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// Where, in bytes; for directories the cookie of an entry.
+        /// Byte offset, or an entry cookie for directories.
         offset: u64,
-        /// At most so many bytes.
+        /// Maximum number of bytes to read.
         size: u32,
-        /// [`READ_LOCK_OWNER`](super::READ_LOCK_OWNER) and [`READ_SHARED`](super::READ_SHARED).
+        /// Flags such as [`READ_LOCK_OWNER`](super::READ_LOCK_OWNER) and [`READ_SHARED`](super::READ_SHARED).
         read_flags: u32,
-        /// Owner of locks, if so flagged.
+        /// Lock owner; valid if `READ_LOCK_OWNER` is set.
         lock_owner: u64,
         /// Flags of the open file.
         flags: u32,
-        /// Zero to the kernel; where in shared memory, if so flagged.
+        /// Location in shared memory if `READ_SHARED` is set. Zero padding in the kernel's struct.
         place: u32,
     }
 
     /// Writes to a file; the data follows.
     WriteRequest, 40 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// Bytes of data.
+        /// Data length in bytes.
         size: u32,
         /// Bits of [`write_flag`](super::write_flag).
         write_flags: u32,
-        /// Owner of locks, if so flagged.
+        /// Lock owner; valid if `write_flag::LOCK_OWNER` is set.
         lock_owner: u64,
         /// Flags of the open file.
         flags: u32,
-        /// Zero to the kernel; where in shared memory, if so flagged.
+        /// Location in shared memory if `write_flag::SHARED` is set. Zero padding in the kernel's struct.
         place: u32,
     }
 
-    /// Data was read into shared memory: home's reply to a session, never the kernel's.
+    /// Home's reply to a read into shared memory. Never passed to the kernel.
     SharedReadReply, 8 {
-        /// So many bytes of it.
+        /// Number of bytes read.
         size: u32,
         /// See [`shared_read_flag`](super::shared_read_flag).
         flags: u32,
     }
 
-    /// Data was written.
+    /// Reply to a write.
     WriteReply, 8 {
-        /// So many bytes of it.
+        /// Number of bytes written.
         size: u32,
-        /// Zero to the kernel; [`WRITE_AMPLE`](super::WRITE_AMPLE) between home and a session.
+        /// Carries [`WRITE_AMPLE`](super::WRITE_AMPLE) from home to the session. Zero when passed to the
+        /// kernel.
         padding: u32,
     }
 
-    /// Figures of a file system (`statfs`).
+    /// File system statistics (`statfs`).
     FileSystemReply, 80 {
         /// Size in fragments.
         blocks: u64,
         /// Free fragments.
         blocks_free: u64,
-        /// Fragments free for ordinary users.
+        /// Fragments available to unprivileged users.
         blocks_available: u64,
-        /// Inodes.
+        /// Total number of inodes.
         files: u64,
         /// Free inodes.
         files_free: u64,
         /// Preferred size of reads and writes, in bytes.
         block_size: u32,
-        /// Longest name, in bytes.
+        /// Maximum file name length in bytes.
         name_length: u32,
         /// Size of a fragment, in bytes.
         fragment_size: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
-        /// Zero to the kernel, which says for itself what follows. Between home and a session the type of the file system.
+        /// File system type, sent by home to the session. Zero when passed to the kernel, which supplies its
+        /// own value.
         kind: u32,
-        /// Likewise how it is mounted (`ST_*`).
+        /// Mount flags (`ST_*`), sent by home to the session. Zero when passed to the kernel, which supplies
+        /// its own value.
         mount_flags: u32,
-        /// Zero.
+        /// Reserved; zero.
         spare: [u32; 4],
     }
 
-    /// Writes a file out to its disk.
+    /// Syncs a file to disk.
     SyncRequest, 16 {
-        /// The open file.
+        /// File handle.
         handle: u64,
         /// [`SYNC_DATA_ONLY`](super::SYNC_DATA_ONLY) or zero.
         flags: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
     /// Sets an extended attribute; name, NUL and value follow.
     SetExtendedRequest, 16 {
-        /// Bytes of the value.
+        /// Length of the value in bytes.
         size: u32,
         /// `XATTR_*` flags.
         flags: u32,
         /// [`SET_EXTENDED_ACL_KILL_SGID`](super::SET_EXTENDED_ACL_KILL_SGID) or zero.
         extended_flags: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
     /// Reads or lists extended attributes.
     GetExtendedRequest, 8 {
-        /// Room for the value or list in bytes; zero asks only for its size.
+        /// Buffer size for the value or list in bytes. Zero queries the required size.
         size: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
     /// Size of a value or list of extended attributes.
     GetExtendedReply, 8 {
-        /// Bytes.
+        /// Size in bytes.
         size: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// A range of a file and its lock.
+    /// A byte-range lock.
     FileLock, 24 {
-        /// First byte.
+        /// Offset of the first locked byte.
         start: u64,
-        /// Last byte; `i64::MAX` for the end of the file.
+        /// Offset of the last locked byte; `i64::MAX` for the end of the file.
         end: u64,
         /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
         kind: u32,
-        /// Process that holds it.
+        /// Pid of the lock holder.
         pid: u32,
     }
 
-    /// Asks for or about a lock.
+    /// Acquires, releases or tests a lock.
     LockRequest, 48 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// Who wants it, as an opaque number.
+        /// Opaque lock owner ID.
         owner: u64,
-        /// The lock.
+        /// Range and type of the lock.
         lock: FileLock,
         /// [`LOCK_FLOCK`](super::LOCK_FLOCK) or zero.
         flags: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// The lock in the way, or one of kind `F_UNLCK`.
+    /// Reply to a lock test.
     LockReply, 24 {
-        /// The lock.
+        /// The conflicting lock; its kind is `F_UNLCK` if there is no conflict.
         lock: FileLock,
     }
 
-    /// Asks for permission.
+    /// Checks access permissions.
     AccessRequest, 8 {
         /// `R_OK`, `W_OK`, `X_OK` or `F_OK`.
         mask: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Start of the conversation, the kernel's part.
+    /// The kernel's half of the initial handshake.
     InitRequest, 64 {
         /// The kernel's [`VERSION_MAJOR`](super::VERSION_MAJOR).
         major: u32,
         /// The kernel's [`VERSION_MINOR`](super::VERSION_MINOR).
         minor: u32,
-        /// Most bytes that the kernel would read ahead.
+        /// The kernel's maximum read-ahead in bytes.
         max_readahead: u32,
-        /// What the kernel can do: low half of [`init_flag`](super::init_flag).
+        /// Kernel capabilities: the low half of [`init_flag`](super::init_flag).
         flags: u32,
         /// The high half of [`init_flag`](super::init_flag).
         flags2: u32,
-        /// Zero.
+        /// Unused; zero.
         unused: [u32; 11],
     }
 
-    /// Start of the conversation, the server's part.
+    /// The server's half of the initial handshake.
     InitReply, 64 {
         /// The server's [`VERSION_MAJOR`](super::VERSION_MAJOR).
         major: u32,
         /// The server's [`VERSION_MINOR`](super::VERSION_MINOR).
         minor: u32,
-        /// Most bytes to read ahead.
+        /// Maximum read-ahead in bytes.
         max_readahead: u32,
-        /// What is to be done: low half of [`init_flag`](super::init_flag).
+        /// Features to enable: the low half of [`init_flag`](super::init_flag).
         flags: u32,
-        /// Most requests of the background kind (read-ahead, write-back) at a time.
+        /// Maximum number of outstanding background requests (read-ahead, write-back).
         max_background: u16,
-        /// Background requests from which the mount counts as congested.
+        /// Number of background requests at which the mount is considered congested.
         congestion_threshold: u16,
-        /// Most bytes in a write.
+        /// Maximum write size in bytes.
         max_write: u32,
-        /// Granularity of times, in nanoseconds.
+        /// Timestamp granularity in nanoseconds.
         time_granularity: u32,
-        /// Most pages in a request, with [`init_flag::MAX_PAGES`](super::init_flag::MAX_PAGES).
+        /// Maximum number of pages per request; requires
+        /// [`init_flag::MAX_PAGES`](super::init_flag::MAX_PAGES).
         max_pages: u16,
         /// Alignment of DAX mappings as a power of two.
         map_alignment: u16,
         /// The high half of [`init_flag`](super::init_flag).
         flags2: u32,
-        /// How deep file systems may be stacked, with [`init_flag::PASSTHROUGH`](super::init_flag::PASSTHROUGH).
+        /// Maximum file system stacking depth; requires
+        /// [`init_flag::PASSTHROUGH`](super::init_flag::PASSTHROUGH).
         max_stack_depth: u32,
-        /// Seconds after which an unanswered request ends the mount, with [`init_flag::REQUEST_TIMEOUT`](super::init_flag::REQUEST_TIMEOUT).
+        /// Seconds after which an unanswered request aborts the connection; requires
+        /// [`init_flag::REQUEST_TIMEOUT`](super::init_flag::REQUEST_TIMEOUT).
         request_timeout: u16,
-        /// Zero.
+        /// Unused; zero.
         unused: [u16; 11],
     }
 
-    /// The caller of a request has a signal.
+    /// Interrupts a request whose caller received a signal.
     InterruptRequest, 8 {
-        /// Which request.
+        /// ID of the request to interrupt.
         unique: u64,
     }
 
-    /// Asks where a block of a file is on its device.
+    /// Maps a file block to a device block.
     BlockMapRequest, 16 {
-        /// Block of the file.
+        /// Block number within the file.
         block: u64,
-        /// Bytes of a block.
+        /// Block size in bytes.
         block_size: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Where a block of a file is on its device.
+    /// Reply with the device block that holds a file block.
     BlockMapReply, 8 {
-        /// Block of the device.
+        /// Block number on the device.
         block: u64,
     }
 
-    /// Device control; `in_size` bytes follow.
+    /// An `ioctl` request, followed by `in_size` bytes of input.
     IoctlRequest, 32 {
-        /// The open file.
+        /// File handle.
         handle: u64,
         /// Bits of [`ioctl_flag`](super::ioctl_flag).
         flags: u32,
-        /// The command.
+        /// The `ioctl` command number.
         command: u32,
         /// The caller's argument: a number, or an address in its memory.
         argument: u64,
-        /// Bytes of input.
+        /// Input size in bytes.
         in_size: u32,
-        /// Most bytes of output.
+        /// Maximum output size in bytes.
         out_size: u32,
     }
 
-    /// A piece of the caller's memory.
+    /// An iovec in the memory of an `ioctl` caller.
     IoctlVector, 16 {
-        /// Its address.
+        /// Start address.
         base: u64,
-        /// Its bytes.
+        /// Length in bytes.
         length: u64,
     }
 
-    /// Result of device control; output, or vectors, follow.
+    /// An `ioctl` reply, followed by output data or iovecs.
     IoctlReply, 16 {
-        /// What the call returns.
+        /// Return value of the `ioctl`.
         result: i32,
         /// Bits of [`ioctl_flag`](super::ioctl_flag).
         flags: u32,
-        /// Input vectors, with [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
+        /// Number of input iovecs, with [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
         in_vectors: u32,
-        /// Output vectors, with [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
+        /// Number of output iovecs, with [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
         out_vectors: u32,
     }
 
-    /// Asks what an open file is ready for.
+    /// Polls an open file for readiness.
     PollRequest, 24 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// The kernel's number for a [`NotifyPoll`].
+        /// The kernel's poll handle, to be used in a [`NotifyPoll`].
         kernel_handle: u64,
         /// [`POLL_SCHEDULE_NOTIFY`](super::POLL_SCHEDULE_NOTIFY) or zero.
         flags: u32,
@@ -558,81 +565,81 @@ records! {
         events: u32,
     }
 
-    /// What an open file is ready for.
+    /// Reply with the readiness of an open file.
     PollReply, 8 {
-        /// `POLL*` events.
+        /// `POLL*` events that are ready.
         events: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Allocates or frees space of a file.
+    /// Allocates or deallocates file space (`fallocate`).
     AllocateRequest, 32 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// First byte.
+        /// Start offset of the range.
         offset: u64,
-        /// Bytes.
+        /// Length of the range in bytes.
         length: u64,
         /// `FALLOC_FL_*` flags.
         mode: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Seeks data or a hole.
+    /// Seeks to the next data or hole.
     SeekRequest, 24 {
-        /// The open file.
+        /// File handle.
         handle: u64,
-        /// Where from, in bytes.
+        /// Start offset in bytes.
         offset: u64,
-        /// `SEEK_*`.
+        /// A `SEEK_*` constant.
         whence: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// Where data or a hole is.
+    /// Reply with the position of the next data or hole.
     SeekReply, 8 {
-        /// In bytes.
+        /// Resulting offset in bytes.
         offset: u64,
     }
 
-    /// Copies between files; the header's node is the source.
+    /// Copies a range between files. The header's inode is the source.
     CopyRangeRequest, 56 {
-        /// Open file to read.
+        /// Source file handle.
         handle_in: u64,
-        /// Where to read, in bytes.
+        /// Source offset in bytes.
         offset_in: u64,
-        /// Node to write.
+        /// Destination inode ID.
         node_out: u64,
-        /// Open file to write.
+        /// Destination file handle.
         handle_out: u64,
-        /// Where to write, in bytes.
+        /// Destination offset in bytes.
         offset_out: u64,
-        /// At most so many bytes.
+        /// Maximum number of bytes to copy.
         length: u64,
-        /// Zero.
+        /// Reserved; zero.
         flags: u64,
     }
 
-    /// Data was copied ([`Opcode::CopyRange64`](super::Opcode::CopyRange64)).
+    /// Reply to [`Opcode::CopyRange64`](super::Opcode::CopyRange64).
     CopyRange64Reply, 8 {
-        /// So many bytes of it.
+        /// Number of bytes copied.
         bytes: u64,
     }
 
-    /// A time of [`Statx`].
+    /// A timestamp in [`Statx`].
     StatxTime, 16 {
-        /// Seconds.
+        /// Seconds since the epoch.
         seconds: i64,
-        /// Nanoseconds.
+        /// Nanosecond part.
         nanoseconds: u32,
-        /// Zero.
+        /// Reserved; zero.
         reserved: i32,
     }
 
-    /// What `statx` shows.
+    /// Inode attributes, as reported by `statx`.
     Statx, 256 {
         /// `STATX_*` bits of the fields that are filled in.
         mask: u32,
@@ -640,15 +647,15 @@ records! {
         block_size: u32,
         /// `STATX_ATTR_*` bits.
         attributes: u64,
-        /// Count of hard links.
+        /// Number of hard links.
         links: u32,
-        /// Owner.
+        /// Owner's user ID.
         uid: u32,
-        /// Group.
+        /// Group ID.
         gid: u32,
         /// File type and permissions.
         mode: u16,
-        /// Zero.
+        /// Reserved; zero.
         spare0: u16,
         /// Inode number.
         inode: u64,
@@ -656,15 +663,15 @@ records! {
         size: u64,
         /// Allocated space in units of 512 bytes.
         blocks: u64,
-        /// Bits of `attributes` that mean something.
+        /// Mask of the supported bits in `attributes`.
         attributes_mask: u64,
-        /// Last access.
+        /// Access time.
         atime: StatxTime,
-        /// Birth.
+        /// Creation time.
         btime: StatxTime,
-        /// Last change of attributes.
+        /// Status change time.
         ctime: StatxTime,
-        /// Last modification.
+        /// Modification time.
         mtime: StatxTime,
         /// Major number of a device.
         device_major: u32,
@@ -674,119 +681,122 @@ records! {
         file_system_major: u32,
         /// Minor number of the file system (the kernel ignores it).
         file_system_minor: u32,
-        /// Zero.
+        /// Reserved; zero.
         spare2: [u64; 14],
     }
 
-    /// Asks for what `statx` shows.
+    /// Requests an inode's `statx` attributes.
     StatxRequest, 24 {
         /// [`GET_HANDLE`](super::GET_HANDLE) or zero.
         flags: u32,
-        /// Zero.
+        /// Reserved; zero.
         reserved: u32,
-        /// The open file, if so flagged.
+        /// File handle; valid if `GET_HANDLE` is set.
         handle: u64,
         /// `AT_STATX_*` flags.
         statx_flags: u32,
-        /// `STATX_*` bits that are wanted.
+        /// `STATX_*` bits of the requested fields.
         mask: u32,
     }
 
-    /// What `statx` shows of a node.
+    /// Reply carrying an inode's `statx` attributes.
     StatxReply, 288 {
-        /// How long it may be cached, seconds.
+        /// Cache timeout of the attributes in seconds.
         valid: u64,
         /// Nanoseconds of `valid`.
         valid_nanoseconds: u32,
-        /// Zero.
+        /// Reserved; zero.
         flags: u32,
-        /// Zero.
+        /// Reserved; zero.
         spare: [u64; 2],
-        /// The attributes.
+        /// The inode's attributes.
         statx: Statx,
     }
 
-    /// Head of a directory entry; its name follows, padded to [`ENTRY_ALIGNMENT`](super::ENTRY_ALIGNMENT).
+    /// Header of a directory entry. The name follows, padded to [`ENTRY_ALIGNMENT`](super::ENTRY_ALIGNMENT).
     DirectoryEntry, 24 {
         /// Inode number.
         inode: u64,
-        /// Cookie: reading on from here gives the next entry.
+        /// Cookie at which to resume reading after this entry.
         offset: u64,
-        /// Bytes of the name.
+        /// Name length in bytes.
         name_length: u32,
         /// `DT_*` type.
         kind: u32,
     }
 
-    /// Head of a directory entry with its node; its name follows, padded to [`ENTRY_ALIGNMENT`](super::ENTRY_ALIGNMENT).
+    /// Header of a `READDIRPLUS` entry. The name follows, padded to
+    /// [`ENTRY_ALIGNMENT`](super::ENTRY_ALIGNMENT).
     DirectoryEntryPlus, 152 {
-        /// The node, whose lookup count goes up; node zero says that it is not given.
+        /// Lookup result, which increments the inode's lookup count. Inode ID zero means that no result is
+        /// provided.
         entry: EntryReply,
-        /// The entry.
+        /// The directory entry header.
         directory: DirectoryEntry,
     }
 
-    /// [`Notification::Poll`](super::Notification::Poll).
+    /// Payload of [`Notification::Poll`](super::Notification::Poll).
     NotifyPoll, 8 {
-        /// As in the [`PollRequest`].
+        /// The kernel's poll handle from the [`PollRequest`].
         kernel_handle: u64,
     }
 
-    /// [`Notification::InvalidateNode`](super::Notification::InvalidateNode).
+    /// Payload of [`Notification::InvalidateNode`](super::Notification::InvalidateNode).
     NotifyInvalidateNode, 24 {
-        /// The node.
+        /// Inode ID.
         node: u64,
-        /// First byte of data to drop; negative to drop only attributes.
+        /// Start of the range to invalidate; negative to invalidate only attributes.
         offset: i64,
-        /// Bytes to drop; zero or less for all up to the end.
+        /// Length of the range to invalidate; zero or negative means up to the end of the file.
         length: i64,
     }
 
-    /// [`Notification::InvalidateEntry`](super::Notification::InvalidateEntry); name and NUL follow.
+    /// Payload of [`Notification::InvalidateEntry`](super::Notification::InvalidateEntry); name and NUL
+    /// follow.
     NotifyInvalidateEntry, 16 {
-        /// The directory.
+        /// Inode ID of the parent directory.
         parent: u64,
-        /// Bytes of the name without its NUL.
+        /// Name length in bytes, excluding the NUL.
         name_length: u32,
         /// [`EXPIRE_ONLY`](super::EXPIRE_ONLY) or zero.
         flags: u32,
     }
 
-    /// [`Notification::Delete`](super::Notification::Delete); name and NUL follow.
+    /// Payload of [`Notification::Delete`](super::Notification::Delete); name and NUL follow.
     NotifyDelete, 24 {
-        /// The directory.
+        /// Inode ID of the parent directory.
         parent: u64,
-        /// The node that the name must stand for.
+        /// ID of the inode that the entry must refer to.
         child: u64,
-        /// Bytes of the name without its NUL.
+        /// Name length in bytes, excluding the NUL.
         name_length: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// [`Notification::Store`](super::Notification::Store); data follows.
+    /// Payload of [`Notification::Store`](super::Notification::Store); data follows.
     NotifyStore, 24 {
-        /// The node.
+        /// Inode ID.
         node: u64,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// Bytes of data.
+        /// Data length in bytes.
         size: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 
-    /// [`Notification::Retrieve`](super::Notification::Retrieve).
+    /// Payload of [`Notification::Retrieve`](super::Notification::Retrieve).
     NotifyRetrieve, 32 {
-        /// Comes back in the [`Opcode::NotifyReply`](super::Opcode::NotifyReply).
+        /// ID that the kernel echoes in the [`Opcode::NotifyReply`](super::Opcode::NotifyReply).
         notify_unique: u64,
-        /// The node.
+        /// Inode ID.
         node: u64,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// Most bytes of data.
+        /// Maximum number of bytes to retrieve.
         size: u32,
-        /// Zero.
+        /// Padding; zero.
         padding: u32,
     }
 }

@@ -1,4 +1,4 @@
-//! Descriptors, the node's own objects behind them (pipes, events, private sockets), and input and output.
+//! Table rows for descriptors, node-local objects (pipes, eventfds, private sockets) and I/O.
 
 use super::Arg::{Fd, In, InOut, Out, String, Value};
 use super::Class::{Event, File, Home, Never, Node};
@@ -8,8 +8,9 @@ use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, call, nr, rule};
 
-/// Commands that the session has to see: the node's kernel would answer some by itself (`FIONREAD`, `FIONBIO`, `FIOASYNC`), some
-/// have an argument that is not what their number says (`TIOCSIG`) or has a pointer in it (`SIOCGIFCONF`).
+/// `ioctl` commands that the session must intercept: the node's kernel would handle them itself (`FIONREAD`,
+/// `FIONBIO`, `FIOASYNC`), the argument does not match the command's encoding (`TIOCSIG`), or the argument
+/// contains a pointer (`SIOCGIFCONF`).
 const COMMANDS: &[u32] = &[
     libc::FIONREAD as u32,
     libc::FIONBIO as u32,
@@ -17,27 +18,28 @@ const COMMANDS: &[u32] = &[
     libc::TIOCSIG as u32,
     libc::SIOCGIFCONF as u32,
 ];
-/// `FS_IOC_SETFLAGS`, whose argument is an `int` whatever its number says.
+/// `FS_IOC_SETFLAGS`, which takes an `int` despite the size encoded in the command.
 pub const SET_FILE_FLAGS: u32 = 0x4008_6602;
 /// `FS_IOC_FSSETXATTR`, with a `struct fsxattr`.
 pub const SET_FILE_ATTRIBUTES: u32 = 0x401c_5820;
-/// `F_SETSIG`, `F_GETSIG`, `F_SETOWN_EX` and `F_GETOWN_EX`.
+/// `fcntl` commands for signal-driven I/O. The literals are `F_SETSIG`, `F_GETSIG`, `F_SETOWN_EX` and
+/// `F_GETOWN_EX`.
 const OWNER_COMMANDS: &[u32] = &[libc::F_SETOWN as u32, libc::F_GETOWN as u32, 10, 11, 15, 16];
 
-/// An address that is passed in. The kernel refuses longer ones than `sockaddr_storage`.
+/// Length of an input socket address. The kernel rejects addresses longer than `sockaddr_storage`.
 const ADDRESS: Len = Argument {
     index: 2,
     unit: 1,
     max: 128,
 };
-/// Room for an address, as its length argument says.
+/// Length of an output socket address buffer, read from the `addrlen` argument.
 const ADDRESS_ROOM: Len = Pointee { index: 2, max: 128 };
 
-/// Longest socket option.
+/// Maximum size of a socket option value.
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 
 const PRIVATE: &str = "on the node for private sockets";
-/// Home would know nothing of the address.
+/// Note for `bind` and `connect`, which fail on private sockets because home would not know the address.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
 const MESSAGES: &str = "by the deputy for home's sockets, on the node for private ones";
 const OPTIONS: &str = "on the node for private sockets; options that contain pointers fail with ENOPROTOOPT, except packet filters";
@@ -45,7 +47,7 @@ const TIMERS: &str = "on the node for timers created there";
 const PIPES: &str = "on a pipe of home, the process continues at home";
 const DUPLICATES: &str = "tracked to detect when the last descriptor is closed";
 
-/// Why making a signal descriptor is an event.
+/// Note explaining why `signalfd` is intercepted.
 const SIGNALS: &str = "on the node; the process's later reads are intercepted to correct the signal's sender";
 
 pub(super) const ROWS: &[Row] = &[

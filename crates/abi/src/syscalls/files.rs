@@ -1,4 +1,4 @@
-//! Files: the node's kernel, on a root that home serves.
+//! Table rows for file calls, which the node's kernel executes on a root file system served by home.
 
 use super::Arg::{Fd, In, Out, String, Value};
 use super::Class::{Both, Event, File, Home, Never};
@@ -8,24 +8,24 @@ use super::Restart::{Fails, Restart};
 use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
-/// Why extended attributes are an event.
+/// Note explaining why xattr calls are intercepted.
 const LISTS: &str = "ACLs and privileged attributes are set by the deputy, others through the FUSE server";
 
-/// The bit of a mode that devices have, and no other file that can be made with it.
+/// Mode bit that is set for character and block devices, and for no other file type that `mknod` can create.
 const DEVICE: u32 = libc::S_IFCHR;
-/// When it is set.
+/// Description of the rule that matches device modes.
 const IS_DEVICE: &str = "mode specifies a device";
-/// Why that is an event.
+/// Note explaining why `mknod` of a device is intercepted.
 const DEVICES: &str = "FIFOs, sockets and regular files; devices by the deputy";
 
-/// `XATTR_SIZE_MAX`, counted by the fourth argument.
+/// Length of an xattr value: the fourth argument, capped at `XATTR_SIZE_MAX`.
 const ATTRIBUTE: Len = Argument {
     index: 3,
     unit: 1,
     max: 65536,
 };
 
-/// What becomes of links in `/proc`.
+/// Note explaining how `readlink` treats links in `/proc`.
 const LINKS: &str = "descriptors of home objects show the objects' names";
 
 const FANOTIFY: &str = "its events carry descriptors of home's files; as on a kernel built without it";
@@ -150,7 +150,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SETXATTRAT, Event(Notify))
         .handler(Handler::AttributeAt)
         .note(LISTS),
-    // The node adds whose access list it is.
+    // The node adds a fifth argument that identifies the file whose ACL is read.
     call(nr::GETXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String, Out(ATTRIBUTE), Value, Value])

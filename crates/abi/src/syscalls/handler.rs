@@ -1,103 +1,104 @@
-//! What handles a call on the node.
+//! Selects the node-side handler of a system call.
 
-/// What of the notify door looks at a call before its class decides: it may answer the call, change what goes home, or leave it alone.
+/// The syscall supervisor's handler that runs before a call is dispatched by class. It may complete the call,
+/// modify what is forwarded to home, or do nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handler {
-    /// Nothing: the class decides.
+    /// No handler; the call is dispatched by its class.
     Class,
-    /// Home makes the call possible: the process goes there.
+    /// The call works only at home, so the process is migrated there.
     Homecoming,
 
     /// The `sched_*` calls that name a thread, which may be a guest's or one at home.
     Scheduling,
-    /// `capget`, `capset`.
+    /// Handles `capget` and `capset`.
     Capabilities,
-    /// `seccomp`.
+    /// Handles `seccomp`.
     Filter,
-    /// `getrlimit`, `setrlimit`, `prlimit64`.
+    /// Handles `getrlimit`, `setrlimit` and `prlimit64`.
     Limit,
-    /// `prctl`.
+    /// Handles `prctl`.
     ProcessControl,
-    /// `pidfd_open`.
+    /// Handles `pidfd_open`.
     ProcessDescriptor,
-    /// `setpgid`.
+    /// Handles `setpgid`.
     ProcessGroup,
-    /// `getppid`, `uname` and others that ask what home seldom changes.
+    /// Handles `getppid`, `uname` and other queries of home state that rarely changes.
     Question,
-    /// Priorities of a thread, a group or a user.
+    /// Handles the CPU and I/O priority calls for a thread, process group or user.
     Priority,
-    /// `alarm` and the like.
+    /// Handles `alarm`, `setitimer` and `timer_settime`.
     Timer,
-    /// `ptrace`.
+    /// Handles `ptrace`.
     Trace,
-    /// `setuid` and the like.
+    /// Handles the `setuid` and `setgid` families.
     User,
-    /// `setfsuid`, `setfsgid`.
+    /// Handles `setfsuid` and `setfsgid`.
     FileUser,
-    /// `wait4`, `waitid`.
+    /// Handles `wait4` and `waitid`.
     Wait,
 
-    /// `kill`, `rt_sigqueueinfo`.
+    /// Handles `kill` and `rt_sigqueueinfo`.
     Signal,
-    /// `rt_sigaction`.
+    /// Handles `rt_sigaction`.
     SignalAction,
-    /// `tgkill` and the like.
+    /// Handles `tkill`, `tgkill` and `rt_tgsigqueueinfo`.
     ThreadSignal,
 
-    /// `getxattr` and the like.
+    /// Handles the `getxattr`, `setxattr` and `removexattr` families.
     Attribute,
-    /// `getxattrat` and the like.
+    /// Handles `getxattrat`, `setxattrat` and `removexattrat`.
     AttributeAt,
-    /// `fchdir`.
+    /// Handles `fchdir`.
     Directory,
-    /// `mknod`, `mknodat`.
+    /// Handles `mknod` and `mknodat`.
     Device,
-    /// `readlink`, `readlinkat`.
+    /// Handles `readlink` and `readlinkat`.
     Link,
-    /// `chown` and the like.
+    /// Handles the `chown` family.
     Owner,
-    /// `stat` and the like.
+    /// Handles the `stat` family.
     Status,
-    /// `syncfs`.
+    /// Handles `syncfs`.
     Synchronisation,
-    /// `inotify_add_watch`.
+    /// Handles `inotify_add_watch`.
     Watch,
-    /// `getcwd`.
+    /// Handles `getcwd`.
     WorkingDirectory,
 
-    /// `copy_file_range`.
+    /// Handles `copy_file_range`.
     Copy,
-    /// `ioctl`.
+    /// Handles `ioctl`.
     DeviceControl,
-    /// `dup` and the like.
+    /// Handles `dup`, `dup2` and `dup3`.
     Duplicate,
-    /// `fcntl`.
+    /// Handles `fcntl`.
     FileControl,
-    /// `mlock` and the like.
+    /// Handles `mlock`, `mlock2` and `mlockall`.
     LockedMemory,
-    /// `mmap`.
+    /// Handles `mmap`.
     Mapping,
-    /// `mq_notify`.
+    /// Handles `mq_notify`.
     MessageQueue,
     /// `mq_open` and `mq_unlink`.
     QueueAccess,
-    /// `lseek`.
+    /// Handles `lseek`.
     Offset,
-    /// `epoll_ctl`.
+    /// Handles `epoll_ctl`.
     Readiness,
-    /// `shmget`.
+    /// Handles `shmget`.
     Segment,
-    /// `splice`, `sendfile`.
+    /// Handles `splice` and `sendfile`.
     Splice,
     /// `tee`, `vmsplice`.
     Pipe,
 
-    /// `accept`, `accept4`.
+    /// Handles `accept` and `accept4`.
     Accept,
-    /// `recvmsg` and the like.
+    /// Handles `recvfrom`, `recvmsg` and `recvmmsg`.
     Receive,
-    /// `sendmsg` and the like.
+    /// Handles `sendto`, `sendmsg` and `sendmmsg`.
     Send,
-    /// `getsockopt`, `setsockopt`.
+    /// Handles `getsockopt` and `setsockopt`.
     SocketOption,
 }

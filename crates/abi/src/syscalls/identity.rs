@@ -1,4 +1,4 @@
-//! Who the process is: users, groups, capabilities, and the machine's name.
+//! Table rows for process identity: users, groups, capabilities and the host name.
 
 use super::Arg::{In, InOut, Out, Value};
 use super::Class::{Both, Home, Node};
@@ -9,10 +9,10 @@ use super::{Handler, Row, call, nr};
 /// `NGROUPS_MAX`.
 const GROUPS_MAX: u32 = 65536;
 
-/// `struct __user_cap_header_struct`.
+/// Size of `struct __user_cap_header_struct`.
 const CAPABILITY_HEADER_BYTES: u32 = 8;
-/// Two `struct __user_cap_data_struct`; programs that use the first version have one, and its memory's neighbour
-/// makes the round trip unchanged.
+/// Size of two `struct __user_cap_data_struct`. Version 1 callers pass only one; the adjacent memory is
+/// copied to home and back unchanged.
 const CAPABILITY_BYTES: u32 = 24;
 
 pub(super) const ROWS: &[Row] = &[
@@ -44,7 +44,7 @@ pub(super) const ROWS: &[Row] = &[
         .shaped([Value]),
     call(nr::GETGROUPS, Home).shaped([
         Value,
-        // Only as many as there are get written.
+        // In-out, because the kernel writes only as many entries as there are groups.
         InOut(Argument {
             index: 0,
             unit: 4,

@@ -1,4 +1,5 @@
-//! System V and POSIX message objects: private to a world, shared among its guests.
+//! Table rows for System V IPC and POSIX message queues, which are private to a sandbox and shared by its
+//! guests.
 
 use super::Class::{Event, Node};
 use super::Door::Notify;

@@ -1,4 +1,4 @@
-//! Memory and threads: the node's kernel does all of it.
+//! Table rows for memory and thread calls, which the node's kernel executes.
 
 use super::Class::{Event, Never, Node};
 use super::Door::Notify;
@@ -13,7 +13,8 @@ pub(super) const ROWS: &[Row] = &[
         .rules(&[
             rule(3, MaskSet(libc::MAP_LOCKED as u32), Event(Notify), "locked"),
             rule(3, MaskSet(libc::MAP_ANONYMOUS as u32), Node, "anonymous"),
-            // So programs try whether something without a size can be mapped, and read it if not. A file system cannot refuse that.
+            // Programs map one byte to test whether a file without a size is mappable, and fall back to
+            // `read`. A FUSE server cannot reject that mapping.
             rule(1, Equal(1), Event(Notify), "length is 1"),
             rule(3, MaskClear(libc::MAP_SHARED as u32), Node, "private"),
         ])

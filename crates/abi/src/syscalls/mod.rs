@@ -1,11 +1,11 @@
-//! The system-call table: for every call where it is executed, and what a forwarded call reads and writes.
+//! The system-call table: where each call is executed, and which memory a forwarded call reads and writes.
 //!
-//! The table is data, one file per area. The filter ([`crate::filter`]), the dispatch on the node, the check at
-//! home and the published list ([`markdown`]) are generated from it. A call that has no row does not exist in the Linux
-//! that this table describes (6.18); its class is `Never(ENOSYS)`, which is what a kernel without it answers.
+//! The table is plain data, with one file per area. It drives the filter ([`crate::filter`]), dispatch on the
+//! node, validation at home and the published list ([`markdown`]). A call without a row does not exist in
+//! Linux 6.18, which the table describes; its class is `Never(ENOSYS)`, as on a kernel that lacks the call.
 //!
-//! All arguments that rules look at are `int` or `unsigned int` in the kernel (of `clone`'s flags it takes the lower
-//! half), so rules compare 32 bits.
+//! Rules compare 32 bits, because every argument they test is an `int` or `unsigned int` in the kernel (which
+//! uses only the low half of `clone`'s flags).
 
 mod descriptors;
 mod files;
@@ -27,54 +27,58 @@ pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS};
 pub use handler::Handler;
 pub use process::{HOME_LIMITS, TRACERS_FILTER};
 
-/// What the tracer makes of an `lseek` on a file whose offset is home's: no call of any kernel, so it comes out of the notify door.
+/// Pseudo call number that the tracer substitutes for `lseek` on a file whose offset lives at home. No kernel
+/// has this call, so it reaches the syscall supervisor.
 pub const SEEK_AT_HOME: u32 = 0x2000_0000;
 
-/// What the tracer has a thread call that is to be given descriptors: likewise.
+/// Pseudo call that the tracer injects into a thread so that the syscall supervisor can install descriptors
+/// in it.
 pub const TAKE_DESCRIPTORS: u32 = 0x2000_0001;
 
-/// What the tracer makes of a `readlink` that turns out to read the name of a descriptor: likewise.
+/// Pseudo call number by which the tracer redirects a `readlink` of a descriptor's `/proc` link to the
+/// syscall supervisor.
 pub const READLINK_AT_HOME: u32 = 0x2000_0002;
 
-/// The same of a `readlinkat`.
+/// Pseudo call number by which the tracer redirects a `readlinkat` of a descriptor's `/proc` link to the
+/// syscall supervisor.
 pub const READLINKAT_AT_HOME: u32 = 0x2000_0003;
 
 /// Where a call is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// By the node's kernel on its own objects.
+    /// Executed by the node's kernel on node-local objects.
     Node,
-    /// By the node's kernel, which asks home through the file door where it has to.
+    /// Executed by the node's kernel, which reaches home through the FUSE server when necessary.
     File,
-    /// By the deputy.
+    /// Executed by the deputy.
     Home,
-    /// By the deputy, and if that succeeds by the node's kernel as well, whose result counts.
+    /// Executed by the deputy and, on success, also by the node's kernel, whose result is returned.
     Both,
-    /// Something that afield itself has to know of.
+    /// Intercepted because afield must observe or handle the call itself.
     Event(Door),
-    /// Not possible afield: it fails with this errno, and the user is told once.
+    /// Unsupported on a node. Fails with this errno and is reported to the user once.
     Never(i32),
 }
 
-/// Where an event comes out.
+/// The mechanism that intercepts a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Door {
-    /// In the tracer, before the call (`SECCOMP_RET_TRACE`).
+    /// The tracer stops the thread before the call (`SECCOMP_RET_TRACE`).
     Trace,
-    /// In the session (`SECCOMP_RET_USER_NOTIF`).
+    /// The session's syscall supervisor is notified (`SECCOMP_RET_USER_NOTIF`).
     Notify,
 }
 
 /// A condition on the lower 32 bits of an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Test {
-    /// Equal to the value.
+    /// The argument equals this value.
     Equal(u32),
-    /// Equal to one of the values.
+    /// The argument equals one of these values.
     Any(&'static [u32]),
-    /// At least one of the bits is set.
+    /// The argument has at least one of these bits set.
     MaskSet(u32),
-    /// None of the bits is set.
+    /// The argument has none of these bits set.
     MaskClear(u32),
 }
 
@@ -91,32 +95,32 @@ impl Test {
     }
 }
 
-/// An exception to a row's class. The first rule that holds decides.
+/// An argument-dependent override of a row's class. The first matching rule applies.
 #[derive(Debug, Clone, Copy)]
 pub struct Rule {
     /// Index of the argument, 0 to 5.
     pub argument: u8,
-    /// What it is compared with.
+    /// The condition on the argument.
     pub test: Test,
-    /// The class if the test holds.
+    /// The call's class if the rule matches.
     pub class: Class,
-    /// The call's arguments in this case; `None`: as the row says.
+    /// Argument types if the rule matches; `None` uses the row's.
     pub shape: Option<[Arg; 6]>,
-    /// What becomes of the call if it is interrupted in this case.
+    /// Restart behavior of an interrupted call if the rule matches.
     pub restart: Restart,
-    /// The condition in words, for the published list.
+    /// Description of the condition, for `docs/syscalls.md`.
     pub when: &'static str,
 }
 
-/// What an argument is.
+/// How a system call argument is marshalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arg {
-    /// Not looked at by the kernel, or not wanted from home; passed as 0.
+    /// Ignored by the kernel, or not needed from home; passed as 0.
     None,
-    /// A number, passed as it is.
+    /// An integer, passed unchanged.
     Value,
-    /// A descriptor, passed as the handle of the home object behind it. If there is none, the call is about an object
-    /// of the node's, whose kernel executes it.
+    /// A descriptor, passed as the handle of the object at home that it refers to. If it refers to a
+    /// node-local object, the node's kernel executes the call instead.
     Fd,
     /// Memory that the call reads.
     In(Len),
@@ -129,10 +133,10 @@ pub enum Arg {
 }
 
 impl Arg {
-    /// Bytes of memory that the argument covers with these registers: `None` if it is not memory of a length that
-    /// the registers give, `Some(0)` if there is nothing to transfer, and then NULL is passed on as NULL.
+    /// Returns the buffer size of the argument at position `index`, given the call's registers.
     ///
-    /// `index` is the argument's own. A NULL pointer covers nothing.
+    /// Returns `None` unless the argument is a buffer whose length follows from the registers. Returns
+    /// `Some(0)` if there is nothing to transfer, as for a NULL pointer, which is forwarded as NULL.
     pub fn bytes(self, index: usize, arguments: &[u64; 6]) -> Option<u32> {
         match self {
             Self::In(length) | Self::Out(length) | Self::InOut(length) => Some(if arguments[index] == 0 {
@@ -144,12 +148,12 @@ impl Arg {
         }
     }
 
-    /// Whether the memory's contents go to home.
+    /// Returns true if the buffer is copied to home.
     pub fn is_input(self) -> bool {
         matches!(self, Self::In(_) | Self::InOut(_) | Self::String)
     }
 
-    /// Whether the memory's contents come back.
+    /// Returns true if the buffer is copied back from home.
     pub fn is_output(self) -> bool {
         matches!(self, Self::Out(_) | Self::InOut(_))
     }
@@ -158,30 +162,31 @@ impl Arg {
 /// Length of a memory argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Len {
-    /// Always this many bytes.
+    /// A fixed number of bytes.
     Fixed(u32),
-    /// As many elements of `unit` bytes as argument `index`, an `int`, says, but no more than `max`: the kernel
-    /// refuses a larger count, or never touches more. A negative count is none.
+    /// An array of `unit`-byte elements whose count is the `int` argument `index`. The count is capped at
+    /// `max`, beyond which the kernel fails the call or accesses nothing. A negative count means zero.
     Argument {
-        /// Which argument counts the elements.
+        /// Index of the argument that holds the element count.
         index: u8,
         /// Bytes per element.
         unit: u32,
-        /// Most elements.
+        /// Maximum number of elements.
         max: u32,
     },
-    /// As many bytes as the `int` says to which argument `index` points, an in-out buffer of four bytes, but no more than
-    /// `max`. A negative count is none.
+    /// A byte count read from the `int` that argument `index` points to (a 4-byte in-out buffer), capped at
+    /// `max`. A negative count means zero.
     Pointee {
-        /// Which argument points to the count.
+        /// Index of the argument that points to the count.
         index: u8,
-        /// Most bytes.
+        /// Maximum length in bytes.
         max: u32,
     },
 }
 
 impl Len {
-    /// Bytes, with these registers; of a [`Len::Pointee`], whose count is in memory, the most there can be.
+    /// Returns the length in bytes for the given registers. For [`Len::Pointee`], whose count is in memory,
+    /// returns the maximum.
     pub fn bytes(self, arguments: &[u64; 6]) -> u32 {
         match self {
             Self::Fixed(bytes) => bytes,
@@ -194,31 +199,32 @@ impl Len {
     }
 }
 
-/// What becomes of a call that a signal interrupts before it has done anything.
+/// Restart behavior of a call that a signal interrupts before it has had any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restart {
-    /// No signal interrupts it natively. So it is made again, whatever handler has run (`ERESTARTNOINTR`).
+    /// Always restarted, whichever handler ran, because the call is natively uninterruptible
+    /// (`ERESTARTNOINTR`).
     Always,
-    /// It fails with `EINTR`, handler or not.
+    /// Fails with `EINTR`, whether or not a handler ran.
     Fails,
-    /// It is made again if there is no handler, or the handler has `SA_RESTART` (`ERESTARTSYS`).
+    /// Restarted if there is no handler or the handler has `SA_RESTART` (`ERESTARTSYS`).
     Restart,
-    /// It is made again only if no handler ran (`ERESTARTNOHAND`).
+    /// Restarted only if no handler ran (`ERESTARTNOHAND`).
     NoHandler,
 }
 
-/// The result of a call is a new descriptor, of a home object.
+/// Describes a call that returns a new descriptor for an object at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Opens {
-    /// The argument that may have `O_NONBLOCK` and `O_CLOEXEC` among its bits (as `SOCK_NONBLOCK`, `IN_CLOEXEC` and the
-    /// like are); `None` if there is none.
+    /// Index of the argument, if any, that may contain `O_NONBLOCK` and `O_CLOEXEC` (or aliases such as
+    /// `SOCK_NONBLOCK` and `IN_CLOEXEC`).
     pub flags: Option<u8>,
-    /// The descriptor is close-on-exec whatever the flags say.
+    /// Whether the descriptor is close-on-exec regardless of the flags.
     pub always_cloexec: bool,
 }
 
 impl Opens {
-    /// `O_NONBLOCK` and `O_CLOEXEC` of the new descriptor, with these registers.
+    /// Returns the `O_NONBLOCK` and `O_CLOEXEC` bits of the new descriptor, given the call's registers.
     pub fn flags(self, arguments: &[u64; 6]) -> u32 {
         let asked = self.flags.map_or(0, |index| arguments[index as usize] as u32);
         let always = if self.always_cloexec {
@@ -230,49 +236,50 @@ impl Opens {
     }
 }
 
-/// One system call.
+/// The table entry for one system call.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
-    /// The number on x86-64.
+    /// System call number on x86-64.
     pub number: u32,
-    /// The name.
+    /// System call name.
     pub name: &'static str,
-    /// The class if no rule holds.
+    /// The call's class if no rule matches.
     pub class: Class,
-    /// Exceptions, in order.
+    /// Argument-dependent overrides, checked in order.
     pub rules: &'static [Rule],
-    /// What handles it on the node where it comes out of the notify door.
+    /// The handler that runs on the node when the call reaches the syscall supervisor.
     pub handler: Handler,
-    /// The arguments of a forwarded call, if the rule does not say otherwise.
+    /// Argument types for forwarding, unless a matching rule overrides them.
     pub shape: [Arg; 6],
-    /// What becomes of it if it is interrupted, if no rule holds.
+    /// Restart behavior of an interrupted call if no rule matches.
     pub restart: Restart,
-    /// The bits of an argument with which the call never waits.
+    /// Argument index and flag bits that make the call non-blocking.
     pub impatient: Option<(u8, u32)>,
-    /// It may wait at home for an unlimited time.
+    /// Whether the call may block indefinitely at home.
     pub blocks: bool,
-    /// Its result is a new descriptor of a home object.
+    /// Set if the call returns a new descriptor for an object at home.
     pub opens: Option<Opens>,
-    /// It shows or sets owners of files, which a world without mapped ids has to correct.
+    /// Whether the call reads or sets file ownership, which needs translation in a sandbox without ID
+    /// mappings.
     pub owners: bool,
-    /// For the published list.
+    /// Remark shown in `docs/syscalls.md`.
     pub note: &'static str,
 }
 
 impl Row {
-    /// The class with these arguments.
+    /// Returns the call's class for the given arguments.
     pub fn class(&self, arguments: &[u64; 6]) -> Class {
         self.rule(arguments).map_or(self.class, |rule| rule.class)
     }
 
-    /// The shape with these arguments.
+    /// Returns the call's argument types for the given arguments.
     pub fn shape(&self, arguments: &[u64; 6]) -> &[Arg; 6] {
         self.rule(arguments)
             .and_then(|rule| rule.shape.as_ref())
             .unwrap_or(&self.shape)
     }
 
-    /// What becomes of the call with these arguments if it is interrupted.
+    /// Returns the call's restart behavior for the given arguments.
     pub fn restart(&self, arguments: &[u64; 6]) -> Restart {
         match self.impatient {
             Some((index, bits)) if arguments[index as usize] as u32 & bits != 0 => Restart::Always,
@@ -280,7 +287,8 @@ impl Row {
         }
     }
 
-    /// What the new descriptor of a home object is that the call returns with these arguments; `None` if it returns none.
+    /// Describes the descriptor that the call creates at home for the given arguments, or returns `None` if
+    /// it creates none.
     pub fn gives(&self, arguments: &[u64; 6]) -> Option<Opens> {
         self.opens.filter(|_| self.class(arguments) == Class::Home)
     }
@@ -352,7 +360,7 @@ impl Rule {
     }
 }
 
-/// A row with nothing special; the builder methods above add to it.
+/// Creates a row with default settings, to be refined by the builder methods.
 const fn call(number: u32, class: Class) -> Row {
     Row {
         number,
@@ -370,7 +378,7 @@ const fn call(number: u32, class: Class) -> Row {
     }
 }
 
-/// A rule; `when` says the condition in words.
+/// Creates a rule; `when` describes the condition for the documentation.
 const fn rule(argument: u8, test: Test, class: Class, when: &'static str) -> Rule {
     Rule {
         argument,
@@ -420,7 +428,7 @@ const AREAS: [&[Row]; 9] = [
 
 static INDEX: [Option<&'static Row>; NUMBERS] = index();
 
-/// Finds two rows for one call, and calls without a row, when the program is compiled.
+/// Indexes the rows by call number. Duplicate or missing rows are compile-time errors.
 const fn index() -> [Option<&'static Row>; NUMBERS] {
     let mut index: [Option<&'static Row>; NUMBERS] = [None; NUMBERS];
     let mut area = 0;
@@ -445,18 +453,18 @@ const fn index() -> [Option<&'static Row>; NUMBERS] {
     index
 }
 
-/// The row of a call.
+/// Returns the table row for a system call number.
 pub fn row(number: u32) -> Option<&'static Row> {
     INDEX.get(number as usize).copied().flatten()
 }
 
-/// Whether a call ends with `EINTR` for any stop of its thread, also if no handler runs.
+/// Returns true if any stop of the calling thread makes the call fail with `EINTR`, even if no handler runs.
 pub fn ends_when_stopped(number: i64) -> bool {
     let row = u32::try_from(number).ok().and_then(row);
     row.is_some_and(|row| row.restart == Restart::Fails)
 }
 
-/// All rows, by number.
+/// Iterates over all table rows in order of call number.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
     INDEX.iter().copied().flatten()
 }
@@ -466,7 +474,8 @@ pub fn named(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.name == name)
 }
 
-/// Whether a process that makes this call is better at home, where it is made. Of the others that are not possible afield programs know that kernels may lack them.
+/// Returns true if a process making this call should migrate home, where the call works. For the other
+/// unsupported calls, programs already expect that a kernel may lack them.
 pub fn is_for_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(
@@ -510,7 +519,7 @@ impl std::fmt::Display for Restart {
 }
 
 impl Row {
-    /// The class and its exceptions in words, for example `node; home if who is RUSAGE_CHILDREN`.
+    /// Describes the class and its overrides, for example `node; home if who is RUSAGE_CHILDREN`.
     pub fn class_text(&self) -> String {
         let mut text = self.class.to_string();
         for rule in self.rules {
@@ -521,7 +530,7 @@ impl Row {
     }
 }
 
-/// The published list, `docs/syscalls.md`.
+/// Renders the table as `docs/syscalls.md`.
 pub fn markdown() -> String {
     let mut text = String::from(MARKDOWN_HEAD);
     for row in rows() {
@@ -627,7 +636,7 @@ mod tests {
         );
         let odd = (libc::CLONE_THREAD | libc::CLONE_NEWUTS) as u64;
         assert_eq!(class_of(nr::CLONE, &first(odd)), Class::Event(Door::Trace));
-        // The kernel does not look at the upper half.
+        // The kernel ignores the upper 32 bits.
         assert_eq!(class_of(nr::GETRUSAGE, &first(u64::MAX)), Class::Home);
         assert_eq!(class_of(nr::GETRUSAGE, &first(u64::from(u32::MAX))), Class::Home);
         assert_eq!(class_of(nr::GETRUSAGE, &first(0)), Class::Node);

@@ -1,4 +1,4 @@
-//! Processes: how they begin and end, who is whose, their limits.
+//! Table rows for process creation, exit, relationships and resource limits.
 
 use super::Arg::{Fd, In, InOut, Out, Value};
 use super::Class::{Both, Event, Home, Never, Node};
@@ -8,17 +8,18 @@ use super::Restart::{NoHandler, Restart};
 use super::Test::{Any, Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
-/// `struct rusage`.
+/// Size of `struct rusage`.
 const RUSAGE_BYTES: u32 = 144;
-/// `siginfo_t`.
+/// Size of `siginfo_t`.
 const SIGINFO_BYTES: u32 = 128;
-/// `struct rlimit64`.
+/// Size of `struct rlimit64`.
 const RLIMIT_BYTES: u32 = 16;
 
-/// `waitid` by process descriptor.
+/// The `waitid` ID type for a pidfd.
 const P_PIDFD: u32 = 3;
 
-/// Flags of `clone` that make namespaces. (`CLONE_NEWTIME` lies where `clone` has its signal, and only `clone3` knows it.)
+/// `clone` flags that create namespaces. `CLONE_NEWTIME` overlaps `clone`'s exit signal and is available only
+/// in `clone3`.
 const CLONE_NEW: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWUTS
@@ -27,10 +28,10 @@ const CLONE_NEW: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWPID
     | libc::CLONE_NEWNET) as u32;
 
-/// What a filter of the tracer's own goes by: a sixth argument, which `seccomp` does not have.
+/// Magic value in the unused sixth argument of `seccomp` that identifies a call injected by the tracer.
 pub const TRACERS_FILTER: u32 = 0x6166_6c64;
 
-/// Limits on what only home can count or grant. That of files' size is in force at both ends.
+/// Resource limits that only home can account for or grant. The file size limit is enforced on both sides.
 pub const HOME_LIMITS: &[u32] = &[libc::RLIMIT_NPROC, libc::RLIMIT_NICE, libc::RLIMIT_FSIZE];
 
 pub(super) const ROWS: &[Row] = &[
@@ -61,7 +62,7 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::Wait)
         .interrupted(Restart)
         .impatient(3, libc::WNOHANG)
-        // Padding of the information is left alone.
+        // In-out, because the kernel leaves the padding of `siginfo_t` untouched.
         .shaped([
             Value,
             Value,
@@ -88,7 +89,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::GETPGRP, Home).handler(Handler::Question),
     call(nr::GETSID, Home).handler(Handler::Question).shaped([Value]),
     call(nr::SETSID, Home),
-    // The third is the session's own: the target has executed a program.
+    // The session adds a third argument to `setpgid` below: whether the target has called `execve`.
     call(nr::VHANGUP, Home).note("the terminal is home's"),
     call(nr::SETPGID, Home)
         .handler(Handler::ProcessGroup)

@@ -1,4 +1,4 @@
-//! What is the machine's, not the process's: mounts, namespaces, modules, and what no kernel has any more.
+//! Table rows for machine-wide calls (mounts, namespaces, modules) and for obsolete calls.
 
 use super::Class::{Never, Node};
 use super::{Handler, Row, call, nr};

@@ -1,4 +1,4 @@
-//! Signals: home is the authority on who may signal whom; delivery, masks and handlers are the node's.
+//! Table rows for signals. Home checks permission to send; the node handles delivery, masks and handlers.
 
 use super::Arg::{In, None, Value};
 use super::Class::{Both, Event, Home, Node};
@@ -8,8 +8,8 @@ use super::Restart::{Fails, NoHandler};
 use super::Test::Any;
 use super::{Handler, Row, call, nr, rule};
 
-/// Signals whose disposition home's kernel looks at: whether children become zombies, and whether a background
-/// process may use its terminal.
+/// Signals whose disposition home's kernel consults, to decide whether children become zombies and whether a
+/// background process may use its terminal.
 const HOME_SIGNALS: &[u32] = &[
     libc::SIGCHLD as u32,
     libc::SIGTSTP as u32,
@@ -17,7 +17,7 @@ const HOME_SIGNALS: &[u32] = &[
     libc::SIGTTOU as u32,
 ];
 
-/// Where a thread is signalled.
+/// Note explaining where thread-directed signals are sent.
 const THREADS: &str = "on the node if the target is a guest, otherwise at home";
 
 pub(super) const ROWS: &[Row] = &[
@@ -29,7 +29,7 @@ pub(super) const ROWS: &[Row] = &[
             Both,
             "signum is SIGCHLD, SIGTSTP, SIGTTIN or SIGTTOU",
         )])
-        // The old action is the node's to tell.
+        // The node's kernel supplies the old action.
         .shaped([Value, In(Fixed(32)), None, Value]),
     call(nr::RT_SIGPROCMASK, Node),
     call(nr::RT_SIGRETURN, Node),

@@ -1,4 +1,4 @@
-//! Clocks, timers and scheduling. Monotonic clocks of a world are aligned with home's.
+//! Table rows for clocks, timers and scheduling. A sandbox's monotonic clocks are aligned with home's.
 
 use super::Arg::{In, InOut, Out, Value};
 use super::Class::{Event, Home, Never, Node};
@@ -8,7 +8,7 @@ use super::Restart::NoHandler;
 use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, Rule, call, nr, rule};
 
-/// Why arming a timer is an event.
+/// Note explaining why arming a timer is intercepted.
 const TIMERS: &str = "on the node; tracked because its signal may have to interrupt a call at home";
 
 /// `SCHED_FIFO` and `SCHED_RR`, also with `SCHED_RESET_ON_FORK`.
