@@ -1,13 +1,14 @@
-//! Links the program statically wherever it is built, so that a copy of it runs on any node.
+//! Links the binary statically however it is built, so that a copy runs on any node.
 //!
-//! The repository's `.cargo/config.toml` has the compiler do so, but `cargo install --git` does not read that file, and a build script
-//! cannot set `target-feature=+crt-static`. It can pass arguments to the linker: here, a directory that is searched before the
-//! system's, in which the names of the shared system libraries lead to the static ones.
+//! The repository's `.cargo/config.toml` enables static linking, but `cargo install --git` does not read that
+//! file, and a build script cannot set `target-feature=+crt-static`. It can pass linker arguments, so this
+//! script adds a directory, searched before the system ones, in which the names of the shared system
+//! libraries resolve to the static archives.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The C library's parts that the compiler names, and its unwinder.
+/// The C library components and the unwinder that rustc passes to the linker.
 const LIBRARIES: [&str; 7] = ["c", "m", "dl", "rt", "util", "pthread", "gcc_s"];
 
 fn main() {
@@ -31,7 +32,7 @@ fn main() {
     }
 }
 
-/// Makes a linker script for each shared library's name.
+/// Writes a linker script for each shared library name that redirects it to the static archives.
 fn redirect(directory: &Path) -> Result<(), String> {
     let group = ["libc.a", "libgcc_eh.a", "libgcc.a"]
         .map(find)
@@ -45,7 +46,7 @@ fn redirect(directory: &Path) -> Result<(), String> {
     std::fs::create_dir_all(directory).map_err(|error| error.to_string())?;
     for name in LIBRARIES {
         let text = match name {
-            // Its script of its own names further archives.
+            // `libm.a` is itself a linker script that names further archives.
             "m" => format!("INPUT ( \"{}\" )\n", find("libm.a")?.display()),
             _ => script.clone(),
         };
@@ -54,7 +55,7 @@ fn redirect(directory: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Where the linker finds an archive.
+/// Returns the path at which the linker finds the archive `name`.
 fn find(name: &str) -> Result<PathBuf, String> {
     let output = Command::new("cc")
         .arg(format!("-print-file-name={name}"))

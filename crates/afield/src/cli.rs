@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line definitions.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ pub struct Common {
     /// Configuration file
     #[arg(long, global = true, value_name = "FILE", display_order = 100)]
     pub config: Option<PathBuf>,
-    /// Directory where agent and jobs meet
+    /// Directory for the agent's sockets
     #[arg(long, global = true, value_name = "DIR", display_order = 100)]
     pub runtime_dir: Option<PathBuf>,
 }
@@ -33,7 +33,7 @@ pub struct Common {
 pub enum Command {
     /// Run a command with its computing on a node
     Run(Run),
-    /// List processes that are afield
+    /// List processes on nodes
     Ps(Ps),
     /// Move a running process to a node, or home
     Move(Move),
@@ -41,19 +41,19 @@ pub enum Command {
     Explain(Explain),
     /// Run a command while it holds a lock
     Lock(Lock),
-    /// List locks, their holders and who waits
+    /// List locks, their holders and waiters
     Locks(Locks),
     /// Send and receive messages
     Mail(Mail),
     /// Register and find services
     Name(Name),
-    /// Show what has happened, causes first
+    /// Show the event log in causal order
     Log(Log),
     /// Watch nodes and the processes on them
     Top,
     /// List nodes with their load
     Nodes(Nodes),
-    /// List or change jobs that wait for room
+    /// List or change queued jobs
     Queue(Queue),
     /// Lend this machine's CPUs: the node daemon
     Node(Node),
@@ -67,52 +67,52 @@ pub enum Command {
     Doctor(Doctor),
     /// List system calls and where each is executed
     Syscalls(Syscalls),
-    /// Measure what computing afield costs here
+    /// Benchmark afield's overhead
     Bench(crate::bench::Bench),
-    /// Do one benchmark's work and print nanoseconds per operation
+    /// Run one benchmark workload and print ns per operation
     #[command(hide = true)]
     BenchWork {
-        /// Which
+        /// The workload
         work: crate::bench::Name,
-        /// Where the peer serves
+        /// Echo server port
         port: Option<u16>,
     },
-    /// Have so many MiB of memory, to be moved
+    /// Hold memory for the move benchmark
     #[command(hide = true)]
     BenchHold {
-        /// How many
+        /// Size in MiB
         mebibytes: u32,
-        /// Change it all the time
+        /// Keep dirtying pages
         #[arg(long)]
         writes: bool,
     },
-    /// Relay connections to a port of this host
+    /// Relay connections to a local port
     #[command(hide = true)]
     BenchRelay {
-        /// Which
+        /// Target port
         port: u16,
     },
-    /// Serve or make calls at a mailbox's sockets
+    /// Serve or make calls on a mailbox's sockets
     #[command(hide = true)]
     BenchMail {
-        /// Where they are
+        /// Socket directory
         directory: std::path::PathBuf,
-        /// Which: `serve` or `call`
+        /// `serve` or `call`
         role: String,
         /// Wait in `epoll_wait`, as event loops do
         #[arg(long)]
         polls: bool,
     },
-    /// Relay connections, each way after a delay
+    /// Relay connections with added latency
     #[command(hide = true)]
     BenchDelay {
-        /// Where to listen
+        /// Listen address
         listen: std::net::SocketAddr,
-        /// Where to connect
+        /// Target address
         target: std::net::SocketAddr,
-        /// The delay
+        /// One-way delay
         microseconds: u32,
-        /// Bytes in a second, if that is limited
+        /// Rate limit in bytes per second
         rate: Option<std::num::NonZeroU64>,
     },
     /// Show the configuration
@@ -134,22 +134,22 @@ pub struct Run {
     /// `embedded`, `home`, a trusted node, ssh://HOST; with --spread also A,B
     #[arg(long, value_name = "NODE")]
     pub on: Option<String>,
-    /// Run the command here, and what it executes on nodes with free CPUs
+    /// Run the command here and its subprocesses on nodes with free CPUs
     #[arg(long)]
     pub spread: bool,
-    /// Wait for room at home or on a node, and show the place in the queue
+    /// Wait for capacity at home or on a node, showing the queue position
     #[arg(long)]
     pub queue: bool,
-    /// In the queue, go before those with a lower one [default: 0]
+    /// Queue priority; higher values start first [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i32>,
-    /// Never come home by itself; calls that are possible only at home fail
+    /// Never move home automatically; system calls that require a move fail
     #[arg(long, conflicts_with = "spread")]
     pub stay: bool,
     /// Hide CPU features that home lacks, so that the job can always come home
     #[arg(long)]
     pub portable: bool,
-    /// Name system calls that are not possible afield, once each
+    /// Report system calls unsupported on a node, once each
     #[arg(short, long)]
     pub verbose: bool,
     /// The command and its arguments
@@ -164,15 +164,15 @@ pub struct Run {
                   was, and the message says why."
 )]
 pub struct Move {
-    /// The process; it need not have been started afield
+    /// Process to move; need not be started by afield
     pub pid: u32,
     /// `home`, `embedded`, a trusted node, or ssh://[USER@]HOST
     #[arg(value_name = "NODE")]
     pub to: String,
-    /// Its children and theirs, too
+    /// Also move its descendants
     #[arg(long, conflicts_with = "job")]
     pub tree: bool,
-    /// All processes of its job
+    /// Move its whole job
     #[arg(long)]
     pub job: bool,
     /// Move even if the target CPU lacks features that the program may need
@@ -197,7 +197,7 @@ pub struct Ps {
                   `run --spread` uses to place them."
 )]
 pub struct Explain {
-    /// The process, as `afield ps` lists it
+    /// Process ID, as listed by `afield ps`
     pub pid: Option<u32>,
     /// Print JSON
     #[arg(long)]
@@ -210,16 +210,16 @@ pub struct Explain {
                   relative to this machine."
 )]
 pub struct Nodes {
-    /// Only these, as `run --on` takes them [default: all that are configured or trusted]
+    /// Nodes to list, named as for `run --on` [default: all configured or trusted]
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
-    /// Print the sum of their CPUs, for `make -j$(afield nodes --cpus)`
+    /// Print the total CPU count, for `make -j$(afield nodes --cpus)`
     #[arg(long)]
     pub cpus: bool,
     /// Print a JSON array
     #[arg(long, conflicts_with = "cpus")]
     pub json: bool,
-    /// How long to wait for answers, at most 15 [default: 5]
+    /// Timeout for replies, at most 15 [default: 5]
     #[arg(long, value_name = "SECONDS")]
     pub timeout: Option<u32>,
 }
@@ -239,17 +239,17 @@ pub struct Queue {
 
 #[derive(Debug, Subcommand)]
 pub enum QueueCommand {
-    /// Change a waiting job's priority
+    /// Change a queued job's priority
     Priority {
-        /// Its process
+        /// Job's PID
         pid: u32,
-        /// Higher comes first
+        /// Higher runs first
         #[arg(allow_negative_numbers = true)]
         priority: i32,
     },
-    /// End a job's waiting; it is not run
+    /// Dequeue a job without running it
     Remove {
-        /// Its process
+        /// Job's PID
         pid: u32,
     },
 }
@@ -267,28 +267,28 @@ pub struct Node {
     /// Address and port to listen on, for example 0.0.0.0:7070
     #[arg(long, value_name = "ADDR:PORT", required_unless_present_any = ["embedded_fd", "bridge"])]
     pub listen: Option<String>,
-    /// Let its homes share locks, mail and names here (`--at` there)
+    /// Serve shared locks, mail and names to homes (their `--at`)
     #[arg(long)]
     pub share: bool,
     /// Serve one session on an inherited descriptor
     #[arg(long, value_name = "N", hide = true, conflicts_with = "listen")]
     pub embedded_fd: Option<i32>,
-    /// Lead the home with this key, by standard input and output, to a daemon of this account's own
+    /// Connect the home with this key to this account's daemon via standard input and output
     #[arg(long, value_name = "KEY", hide = true, conflicts_with_all = ["listen", "embedded_fd"])]
     pub bridge: Option<String>,
-    /// To a daemon for this word alone
+    /// Name of a separate daemon
     #[arg(long, value_name = "WORD", hide = true, requires = "bridge")]
     pub apart: Option<String>,
-    /// What to log on standard error [default: warn]
+    /// Log filter for standard error [default: warn]
     #[arg(long, value_name = "FILTER")]
     pub log: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Have this machine's node take no new programs, and end with the last that is there
+    /// Stop accepting new programs on this machine's node and exit after the last one
     Drain {
-        /// Do not wait for its end
+        /// Do not wait for exit
         #[arg(long)]
         no_wait: bool,
     },
@@ -308,17 +308,17 @@ pub struct Agent {
 
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
-    /// Serve, in the foreground (what no subcommand does, too)
+    /// Run the agent in the foreground (the default)
     Run(AgentRun),
-    /// Start one in the background if none runs
+    /// Start a background agent if none runs
     Start,
-    /// End the running agent
+    /// Stop the agent
     Stop {
-        /// Even if processes are afield; they end with it
+        /// Stop even if that kills processes on nodes
         #[arg(long)]
         force: bool,
     },
-    /// Tell about the running agent
+    /// Show the agent's status
     Status {
         /// Print a JSON object
         #[arg(long)]
@@ -328,13 +328,13 @@ pub enum AgentCommand {
 
 #[derive(Debug, Default, Args)]
 pub struct AgentRun {
-    /// End when idle for so long; 0: never [default: 600]
+    /// Exit after this idle time; 0: never [default: 600]
     #[arg(long, value_name = "SECONDS")]
     pub idle_seconds_max: Option<u64>,
-    /// Threads per link that take requests [default: 4]
+    /// Request-handling threads per link [default: 4]
     #[arg(long, value_name = "N")]
     pub readers: Option<u64>,
-    /// What to log on standard error [default: warn]
+    /// Log filter for standard error [default: warn]
     #[arg(long, value_name = "FILTER")]
     pub log: Option<String>,
 }
@@ -358,37 +358,37 @@ pub struct Trust {
 
 #[derive(Debug, Subcommand)]
 pub enum TrustCommand {
-    /// At home: trust a node, which `run --on NAME` then takes
+    /// At home: trust a node, for use with `run --on NAME`
     Add {
-        /// What it is to be called here
+        /// Local name for the node
         name: String,
         /// HOST:PORT
         address: String,
-        /// Its key, as `afield key` prints it there
+        /// The node's key, from `afield key` there
         #[arg(required_unless_present = "ask")]
         fingerprint: Option<String>,
-        /// Ask it for its key, and you whether that is the right one
+        /// Fetch the node's key and prompt for confirmation
         #[arg(long, conflicts_with = "fingerprint")]
         ask: bool,
     },
-    /// At home: trust a node no more
+    /// At home: stop trusting a node
     Remove {
-        /// Its name
+        /// Node name
         name: String,
     },
     /// On a node: admit a home
     Admit {
-        /// Its key, as `afield key` prints it there
+        /// The home's key, from `afield key` there
         fingerprint: String,
-        /// Words by which you know it
+        /// Label for the home
         remark: Vec<String>,
         /// Limits: cpus=N,memory=SIZE,guests=N,priority=normal,hours=FROM-TO
         #[arg(long, value_name = "OPTIONS")]
         options: Option<String>,
     },
-    /// On a node: admit a home no more, and end its sessions
+    /// On a node: revoke a home and end its sessions
     Revoke {
-        /// Its key or remark
+        /// Key or remark
         home: String,
     },
     /// List trusted nodes and admitted homes
@@ -426,7 +426,7 @@ pub struct Syscalls {
                   /usr/local for root. Prints each file's path."
 )]
 pub struct Setup {
-    /// Write below DIR, as packages have them: DIR/share, DIR/lib
+    /// Install below DIR in package layout: DIR/share, DIR/lib
     #[arg(long, value_name = "DIR")]
     pub prefix: Option<PathBuf>,
     /// Install only the AppArmor profile for Ubuntu 24.04 (needs root)
@@ -508,7 +508,7 @@ mod tests {
             let mut arguments: Vec<&str> = page.iter().map(String::as_str).collect();
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
-            // The first page has a line for each command.
+            // The top-level help needs a line for each command.
             let most = if page.is_empty() { 34 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
             assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");

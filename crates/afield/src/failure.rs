@@ -1,27 +1,27 @@
-//! How the command fails: a message, and the exit code that env(1) has for it.
+//! Command failures: a message and an exit code that follows env(1).
 
 use std::fmt::Display;
 use std::io;
 
-/// Exit code of a failure of afield's own.
+/// Exit code when afield itself fails.
 pub const OWN: u8 = 125;
 /// Exit code of a command that was found but cannot be executed.
 pub const NOT_EXECUTABLE: u8 = 126;
 /// Exit code of a command that was not found.
 pub const NOT_FOUND: u8 = 127;
 
-/// What the user is told, and the exit code.
+/// An error message for the user, with an exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// Names the thing, the cause and the way out.
+    /// The message, which should state what failed, why, and how to fix it.
     pub message: String,
-    /// One of the codes above.
+    /// The process exit code.
     pub code: u8,
 }
 
 impl Failure {
-    /// A failure of afield's own.
+    /// Creates a failure of afield itself, with exit code 125.
     pub fn own(message: impl Display) -> Self {
         Self {
             message: message.to_string(),
@@ -48,7 +48,7 @@ own!(
     afield_link::secure::files::FileError,
 );
 
-/// An error without its number.
+/// Formats an I/O error without the `(os error N)` suffix.
 pub fn plain(error: &io::Error) -> String {
     let text = error.to_string();
     match text.rfind(" (os error") {

@@ -1,10 +1,11 @@
-//! The command: see `afield --help`.
+//! The `afield` command-line tool. See `afield --help`.
 //!
-//! The entry point is C's `main` ([`sys::entry`]), so that `afield run` finds signal dispositions and descriptors as it
-//! inherited them: Rust's own would ignore `SIGPIPE` and open `/dev/null` in place of closed standard descriptors.
+//! The entry point is a C `main` ([`sys::entry`]), so that `afield run` sees the inherited signal
+//! dispositions and descriptors unchanged. The Rust runtime would ignore `SIGPIPE` and open `/dev/null` in
+//! place of closed standard descriptors.
 
 #![cfg_attr(not(test), no_main)]
-// The tests have an entry point of their own.
+// The test harness provides its own entry point.
 #![cfg_attr(test, allow(dead_code))]
 
 mod bench;

@@ -1,4 +1,5 @@
-//! The command as a user meets it: exit codes, messages, and what it leaves as it found it.
+//! Tests of the command's visible behaviour: exit codes, messages, and preservation of inherited process
+//! state.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -6,7 +7,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-/// A command that finds no configuration but what the test gives it.
+/// Builds an `afield` command that is isolated from the user's configuration.
 fn afield(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_afield"));
     let folder = env!("CARGO_TARGET_TMPDIR");
@@ -20,7 +21,7 @@ fn afield(arguments: &[&str]) -> Command {
     command
 }
 
-/// A shell script in which `$1` is the program, for what Rust's `Command` cannot do.
+/// Runs a shell script with the `afield` binary as `$1`, for setups that `Command` cannot express.
 fn shell(script: &str) -> Output {
     let command = afield(&[]);
     let mut shell = Command::new("sh");
@@ -139,8 +140,8 @@ fn mistakes_are_named() {
 
 #[test]
 fn a_job_finds_dispositions_and_descriptors_as_they_were() {
-    // SIGPIPE is number 13, bit 0x1000; others may be ignored by whoever runs the tests. Rust's test harness ignores
-    // SIGPIPE, and `Command` resets it for the shell.
+    // Check only SIGPIPE (signal 13, bit 0x1000), since the test runner may ignore other signals. Rust's test
+    // harness ignores SIGPIPE, and `Command` resets it for the shell.
     let ignores_broken_pipes = |script: &str| {
         let output = shell(script);
         let set = text(&output.stdout).trim().trim_start_matches("SigIgn:").trim();

@@ -1,5 +1,5 @@
-//! What a call costs between programs on two nodes that are side by side, while their home is far from both: against a ping-pong over TCP between two processes, and against the
-//! same call by way of home.
+//! Benchmarks a mailbox call between programs on two nodes that are close to each other but far from home.
+//! The baselines are a TCP ping-pong between two processes and the same call routed through home.
 
 use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
@@ -19,20 +19,21 @@ use super::work::{BATCH, batches};
 use super::{afield, command, floor, own_program, program};
 use crate::failure::Failure;
 
-/// The nodes; the caller is on the first.
+/// Node names. The caller runs on the first node and the server on the second.
 const NODES: [&str; 2] = ["one", "two"];
 
-/// How both programs wait.
+/// Label and command-line options of each variant: blocking `recv` and epoll.
 const WAYS: [(&str, &[&str]); 2] = [
     ("call and answer between two nodes", &[]),
     ("the same with epoll", &["--polls"]),
 ];
 
-/// Calls that are made before any counts; of the first of them some are timed, which go by way of home.
+/// Number of warm-up calls. The first `BY_HOME` of them are still routed through home and are timed as a
+/// baseline.
 const FIRST: usize = 50;
 const BY_HOME: usize = 4;
 
-/// What a caller finds out, in nanoseconds of a call, and what it is compared with.
+/// One result row: the call latency and its baselines, in nanoseconds.
 #[derive(Debug, Serialize)]
 struct Figure {
     what: &'static str,
@@ -42,7 +43,7 @@ struct Figure {
     afield_ns: f64,
 }
 
-/// Measures and prints.
+/// Runs the node-to-node call benchmark and prints the results.
 pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
     let mut far = Far::alone(line)?;
     for node in NODES {
@@ -108,7 +109,7 @@ pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
 /// A connection to a mailbox.
 struct Connection {
     socket: OwnedFd,
-    /// Tells of each arrival once, if the program does not wait in `recv`.
+    /// Edge-triggered epoll instance for the socket, or `None` if the program blocks in `recv`.
     epoll: Option<OwnedFd>,
 }
 
@@ -149,7 +150,8 @@ impl Connection {
     }
 }
 
-/// Serves calls at a mailbox's sockets, or makes some and prints what they take: first, and later.
+/// Serves calls on a mailbox's sockets, or makes calls and prints their initial and steady-state latencies,
+/// depending on `role`.
 pub fn exchange(directory: &Path, role: &str, polls: bool) -> io::Result<()> {
     let connection = Connection::new(&directory.join(role), polls)?;
     if role == "serve" {

@@ -1,6 +1,8 @@
-//! A relay that delays: what comes goes on after a fixed time, each way, as over a link of that length. Without a rate it holds whatever the
-//! delay makes it hold, up to a bound far above what fits into such a link, so it limits nothing but time. With one, no more goes on in a
-//! second, and what it holds is what a link of that rate and a queue of some milliseconds hold.
+//! A TCP relay that simulates a long link by adding a fixed delay in each direction.
+//!
+//! Without a rate limit, its buffer bound is far above the bandwidth-delay product, so it only adds latency.
+//! With a rate limit, it paces the data and buffers as much as a link of that rate with a queue of a few
+//! milliseconds would.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -11,39 +13,39 @@ use std::time::{Duration, Instant};
 
 use super::sockets::depend;
 
-/// Most bytes on their way in one direction; at 20 ms it would take more than 3 GB/s to feel it.
+/// Maximum bytes in flight in one direction. At a delay of 20 ms, this only limits rates above 3 GB/s.
 const HELD_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes read at once; less, if it matters when the last of them goes on.
+/// Read size in bytes. A rate-limited relay uses the smaller `BLOCK_BYTES_PACED` for finer pacing.
 const BLOCK_BYTES: usize = 256 << 10;
 const BLOCK_BYTES_PACED: usize = 32 << 10;
 
-/// Of a link that has a rate.
+/// Queue depth of a rate-limited link, as transmission time.
 const QUEUE: Duration = Duration::from_millis(10);
 
-/// Connections at a time; more wait.
+/// Maximum number of concurrent connections. Further ones are closed immediately.
 const CONNECTIONS_MAX: usize = 64;
 
 const STACK_BYTES: usize = 64 << 10;
 
-/// What lies between two machines.
+/// Parameters of a simulated network link between two machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Line {
-    /// Of each way.
+    /// One-way delay.
     pub delay: Duration,
-    /// Bytes in a second, each way, if that is limited.
+    /// Optional bandwidth limit per direction, in bytes per second.
     pub rate: Option<NonZeroU64>,
 }
 
 impl Line {
-    /// How long so many bytes take to go on.
+    /// Returns the time needed to transmit `bytes` at the link's rate.
     fn takes(&self, bytes: usize) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| {
             Duration::from_nanos((bytes as u128 * 1_000_000_000 / u128::from(rate.get())) as u64)
         })
     }
 
-    /// Most bytes that are on their way.
+    /// Returns the maximum number of bytes in flight.
     fn most(&self) -> usize {
         self.rate.map_or(HELD_BYTES_MAX, |rate| {
             let time = 2 * self.delay + QUEUE;
@@ -52,7 +54,7 @@ impl Line {
     }
 }
 
-/// What is on its way in one direction.
+/// Queue of the data in flight in one direction.
 #[derive(Default)]
 struct Way {
     line: Line,
@@ -62,12 +64,12 @@ struct Way {
 
 #[derive(Default)]
 struct State {
-    /// When each is to arrive; an empty block is the end.
+    /// Queued blocks with their delivery times. An empty block marks end of stream.
     blocks: VecDeque<(Instant, Vec<u8>)>,
     bytes: usize,
-    /// When the last of them has gone on.
+    /// The time at which transmission of the last queued block completes.
     free: Option<Instant>,
-    /// Nobody takes anything any more.
+    /// Whether a write to the receiver has failed, so that the queue is no longer drained.
     broken: bool,
 }
 
@@ -80,7 +82,7 @@ impl Way {
         self.changed.wait(state).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// False if the other side is gone.
+    /// Queues a block, waiting while the queue is full. Returns `false` if the receiver is gone.
     fn put(&self, block: Vec<u8>) -> bool {
         let come = Instant::now();
         let mut state = self.lock();
@@ -109,7 +111,7 @@ impl Way {
     }
 }
 
-/// Relays to an address, each way after a delay; prints its own address first.
+/// Prints the listening address, then relays connections to `target` with a delay in each direction.
 pub fn relay_with_delay(listen: SocketAddr, target: SocketAddr, line: Line) -> io::Result<()> {
     depend()?;
     let listener = TcpListener::bind(listen)?;
@@ -117,9 +119,9 @@ pub fn relay_with_delay(listen: SocketAddr, target: SocketAddr, line: Line) -> i
     relay(&listener, target, line)
 }
 
-/// Relays every connection to `target`, each over a line of its own, for as long as the program runs.
+/// Relays every connection to `target`, each over its own simulated link, until the process exits.
 fn relay(listener: &TcpListener, target: SocketAddr, line: Line) -> io::Result<()> {
-    // Otherwise the kernel adds 50 µs to every pause. Threads have it from here.
+    // The default timer slack adds 50 µs to every sleep. New threads inherit this setting.
     rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1))?;
     let count = Arc::new(());
     loop {
@@ -131,7 +133,7 @@ fn relay(listener: &TcpListener, target: SocketAddr, line: Line) -> io::Result<(
         std::thread::Builder::new()
             .stack_size(STACK_BYTES)
             .spawn(move || {
-                // Both ends see that it failed.
+                // Both peers see a failure as a closed connection.
                 let _ = connection(&near, target, line);
                 drop(guard);
             })?;
@@ -139,7 +141,7 @@ fn relay(listener: &TcpListener, target: SocketAddr, line: Line) -> io::Result<(
 }
 
 fn connection(near: &TcpStream, target: SocketAddr, line: Line) -> io::Result<()> {
-    // The way there and back that making a connection takes.
+    // Simulate the round trip of the TCP handshake.
     std::thread::sleep(2 * line.delay);
     let far = &TcpStream::connect(target)?;
     for socket in [near, far] {
@@ -170,7 +172,7 @@ fn read(mut from: &TcpStream, way: &Way) {
         let count = match from.read(&mut block) {
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            // A connection that was reset is at its end, too.
+            // Treat a connection reset as end of stream.
             Err(_) => 0,
         };
         if !way.put(block[..count].to_vec()) || count == 0 {
@@ -190,7 +192,7 @@ fn write(mut to: &TcpStream, from: &TcpStream, way: &Way) {
         if to.write_all(&block).is_err() {
             way.lock().broken = true;
             way.changed.notify_all();
-            // Its reader may wait for what is to come.
+            // Wake the reader thread, which may be blocked on this socket.
             let _ = from.shutdown(Shutdown::Both);
             return;
         }
@@ -207,7 +209,7 @@ mod tests {
         rate: None,
     };
 
-    /// Through the relay to something that serves one connection.
+    /// Connects through a new relay to a server that handles one connection with `serve`.
     fn through(line: Line, serve: impl FnOnce(TcpStream) + Send + 'static) -> TcpStream {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let target = server.local_addr().unwrap();

@@ -1,5 +1,5 @@
-//! Nodes of their own behind relays that delay, and a home that trusts them: keys, configuration and what is kept are in a directory of
-//! theirs.
+//! A temporary cluster for benchmarks: nodes behind delaying relays, and a home that trusts them. Keys,
+//! configuration and caches live in a private directory.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -16,17 +16,17 @@ use super::spread::Limit;
 use super::{command, own_program, program};
 use crate::failure::Failure;
 
-/// What the node is called at its home.
+/// Name of the default benchmark node in home's configuration.
 pub const NAME: &str = "far";
 
-/// Bytes of one write of a plain copy.
+/// Write size, in bytes, of the plain TCP copy used as a baseline.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// A program that ends when this is dropped.
+/// A child process that is killed on drop.
 pub struct Program(Child);
 
 impl Program {
-    /// Starts it, and waits for its first line.
+    /// Spawns `command` and waits for its first line of output.
     pub fn start(mut command: Command) -> Result<(Self, String), Failure> {
         let child = command
             .stdin(Stdio::null())
@@ -46,7 +46,7 @@ impl Program {
         }
     }
 
-    /// Starts a relay; where it listens.
+    /// Starts a delaying relay to `target` and returns it with its listening address.
     pub fn relay(target: &str, line: Line) -> Result<(Self, String), Failure> {
         let mut command = Command::new(own_program()?);
         let microseconds = line.delay.as_micros().to_string();
@@ -63,24 +63,24 @@ impl Drop for Program {
     }
 }
 
-/// Nodes and relays, which end when dropped, and their directory, which is removed then.
+/// A temporary benchmark cluster. Dropping it kills its nodes and relays and removes their directory.
 pub struct Far {
-    /// What lies between.
+    /// The simulated link between home and each node.
     pub line: Line,
     place: PathBuf,
-    /// Each with its relay, in the order in which they end.
+    /// The relay and the daemon of each node, in drop order.
     nodes: Vec<[Program; 2]>,
 }
 
 impl Far {
-    /// A home with one node.
+    /// Creates a home with one node.
     pub fn new(line: Line) -> Result<Self, Failure> {
         let mut far = Self::alone(line)?;
         far.add(NAME, None)?;
         Ok(far)
     }
 
-    /// A home without nodes.
+    /// Creates a home without nodes.
     pub fn alone(line: Line) -> Result<Self, Failure> {
         let place = std::env::temp_dir().join(format!("afield-bench-far-{}", std::process::id()));
         fs::create_dir_all(place.join("home")).map_err(Failure::own)?;
@@ -91,7 +91,8 @@ impl Far {
         })
     }
 
-    /// Starts one more node. With a limit it has a part of this machine, and its programs do not give way to those of the others.
+    /// Starts another node. With a `limit`, the node gets a share of this machine's CPU and its guests run at
+    /// normal priority instead of yielding to other processes.
     pub fn add(&mut self, name: &str, limit: Option<&Limit>) -> Result<(), Failure> {
         let place = &self.place;
         fs::create_dir_all(place.join(name)).map_err(Failure::own)?;
@@ -114,17 +115,18 @@ impl Far {
         said(trust).map(drop)
     }
 
-    /// Makes a command one of that home.
+    /// Sets the environment of `command` so that it uses this cluster's home.
     pub fn enter(&self, command: &mut Command) {
         enter(&self.place, "home", command);
     }
 
-    /// Where that home's agent is found.
+    /// Returns the runtime directory of the cluster's home agent.
     pub fn runtime(&self) -> RuntimeDir {
         RuntimeDir::at(self.place.join("home/run"))
     }
 
-    /// Removes what the node has kept, and with `asked` what home has noted of programs' questions.
+    /// Removes the node's content cache and, if `asked` is set, the file access history that home uses for
+    /// prefetching.
     pub fn forget(&self, asked: bool) -> io::Result<()> {
         let kept = fs::remove_dir_all(self.place.join(NAME).join("kept"));
         let noted = match asked {
@@ -143,14 +145,15 @@ impl Far {
 
 impl Drop for Far {
     fn drop(&mut self) {
-        // Its agent has nothing more to do, and ends by itself if it cannot be told.
+        // If this fails, the idle agent eventually exits by itself.
         let _ = side_command(&self.place, "home", &["agent", "stop", "--force"]).and_then(said);
         self.nodes.clear();
         let _ = fs::remove_dir_all(&self.place);
     }
 }
 
-/// Has a command find everything of its own under a side's directory.
+/// Points the configuration, runtime and cache paths of `command` into the directory of `side` (home or a
+/// node).
 fn enter(place: &Path, side: &str, command: &mut Command) {
     let side = place.join(side);
     command
@@ -168,7 +171,7 @@ fn side_command(place: &Path, side: &str, words: &[&str]) -> Result<Command, Fai
     Ok(command)
 }
 
-/// What a program prints.
+/// Runs `command` and returns its trimmed standard output.
 fn said(mut command: Command) -> Result<String, Failure> {
     let output = command
         .stdin(Stdio::null())
@@ -181,8 +184,8 @@ fn said(mut command: Command) -> Result<String, Failure> {
     }
 }
 
-/// Nanoseconds in which so many bytes go over such a connection, to the answer that they have come; and are on the disk, if they are
-/// written to a file.
+/// Returns the nanoseconds needed to send `bytes` over the simulated link and receive an acknowledgement. If
+/// `into` is given, this includes writing the data to that file and syncing it.
 pub fn copy(bytes: u64, line: Line, mut into: Option<File>) -> io::Result<f64> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let target = listener.local_addr()?.to_string();

@@ -1,4 +1,4 @@
-//! A result: what was measured afield next to its floors, and how it is printed.
+//! Benchmark results, each with its baselines, and their formatting.
 
 use std::io::{self, Write};
 
@@ -6,15 +6,15 @@ use serde::Serialize;
 
 use super::Name;
 
-/// In what a value is counted.
+/// The unit of a measured value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unit {
-    /// Nanoseconds of one operation: less is better.
+    /// Nanoseconds per operation; lower is better.
     Nanoseconds,
-    /// Operations in a second: more is better.
+    /// Operations per second; higher is better.
     PerSecond,
-    /// Bytes in a second: more is better.
+    /// Bytes per second; higher is better.
     BytesPerSecond,
 }
 
@@ -27,36 +27,36 @@ impl Unit {
         };
         let reached = steps.iter().rfind(|(step, _)| value >= *step);
         let (step, unit) = reached.unwrap_or(&steps[0]);
-        // The smallest step has no meaningful fraction.
+        // Fractions of the smallest unit are not meaningful.
         let digits = if *step > 1.0 { 2 } else { 0 };
         format!("{:.digits$} {unit}", value / step)
     }
 }
 
-/// What afield is compared with.
+/// A baseline that afield is compared with.
 #[derive(Debug, Serialize)]
 struct Floor {
     what: &'static str,
-    /// Median.
+    /// Median of the baseline's measurements.
     value: f64,
-    /// Median of the ratios of each pair: afield divided by this.
+    /// Median of the per-run ratios of afield to this baseline.
     ratio: f64,
-    /// Smallest and largest ratio.
+    /// Minimum and maximum of the per-run ratios.
     ratio_range: (f64, f64),
 }
 
-/// A result.
+/// The result of one benchmark, with its baselines.
 #[derive(Debug, Serialize)]
 pub struct Figure {
     name: Name,
     unit: Unit,
-    /// Median.
+    /// Median of the measurements under afield.
     afield: f64,
     floors: Vec<Floor>,
 }
 
 impl Figure {
-    /// From the values of each run: those of the floors in their order, then afield's.
+    /// Summarizes `runs`. Each run lists the baseline values in the order of `floors`, then afield's value.
     pub fn new(name: Name, floors: &[&'static str], runs: &[Vec<f64>]) -> Self {
         let column = |index: usize| runs.iter().map(move |run| run[index]);
         let afield = || column(floors.len());
@@ -86,7 +86,7 @@ impl Figure {
         }
     }
 
-    /// The line above all figures.
+    /// Writes the header of the result table.
     pub fn write_head(to: &mut impl Write) -> io::Result<()> {
         writeln!(
             to,
@@ -95,7 +95,7 @@ impl Figure {
         )
     }
 
-    /// One line for each floor.
+    /// Writes one table row per baseline.
     pub fn write(&self, to: &mut impl Write) -> io::Result<()> {
         for floor in &self.floors {
             writeln!(
@@ -114,7 +114,7 @@ impl Figure {
     }
 }
 
-/// The median of some values.
+/// Returns the median of `values`.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;

@@ -1,4 +1,5 @@
-//! The floor of a forwarded call: the same bytes to and fro between two processes over the same kind of transport.
+//! The baseline for a forwarded system call: a ping-pong between two processes with the same message size and
+//! kind of transport.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,10 +10,11 @@ use super::figure::median;
 use super::work::{BATCH, BATCHES};
 use crate::sys::child;
 
-/// Bytes of a forwarded call without arguments, frame and all.
+/// Size of a forwarded call without arguments, including framing.
 const MESSAGE_BYTES: usize = 80;
 
-/// Median nanoseconds of a round trip, over a Unix socketpair or over loopback TCP.
+/// Returns the median round-trip time in nanoseconds, over a Unix socketpair if `embedded` and loopback TCP
+/// otherwise.
 pub fn ping_pong(embedded: bool) -> io::Result<f64> {
     if embedded {
         let (ours, theirs) = UnixStream::pair()?;

@@ -1,5 +1,5 @@
-//! The link between two machines, without anything on it: frames over loopback, between two processes of this program, against raw TCP
-//! and against the same link without encryption; in bulk also against raw TCP with encryption and nothing else.
+//! Benchmarks the link in isolation by sending frames between two processes over loopback. The baselines are
+//! raw TCP, the link without encryption and, for bulk transfer, TCP with only encryption added.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -18,45 +18,45 @@ use super::figure::median;
 use super::sealed::Sealed;
 use crate::sys::child::{Child, fork_child};
 
-/// Bytes of a message to and fro, and of a message in bulk.
+/// Message sizes for ping-pong and for bulk transfer.
 const SMALL_BYTES: usize = 64;
 const LARGE_BYTES: usize = 256 << 10;
 
-/// Bytes in bulk all in all.
+/// Total size of the bulk transfer.
 const BULK_BYTES: usize = 512 << 20;
 
-/// Round trips in a batch, and batches.
+/// Round trips per batch, and the number of batches.
 const BATCH: usize = 200;
 const BATCHES: usize = 25;
 
-/// Calls at a time, and how often each is made.
+/// Number of calls in flight. `CALLS * ROUNDS` calls are made in total.
 const CALLS: usize = 1000;
 const ROUNDS: usize = 50;
 
-/// How often the connection is lost.
+/// Number of disconnections in the resume benchmark.
 const CUTS: usize = 15;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What carries the messages.
+/// The transport being measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     /// Plain TCP, each message written and read whole.
     Raw,
-    /// The same with encryption and nothing else; bulk only.
+    /// TCP with only encryption added. Used for bulk transfer only.
     Sealed,
-    /// The link without encryption, as no product uses it.
+    /// The link without encryption, which is never used in production.
     Plain,
-    /// The link.
+    /// The encrypted link.
     Secure,
 }
 
-/// Measures one figure one way.
+/// Runs the link benchmark `name` over the transport `way`.
 pub fn measure(name: Name, way: Way) -> io::Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     let echo = fork_child(move || {
-        // Its end is seen by who measures.
+        // The measuring process notices if the echo server exits.
         let _ = match way {
             Way::Raw => raw_echo(&listener),
             Way::Sealed => sealed_echo(&listener),
@@ -73,7 +73,7 @@ pub fn measure(name: Name, way: Way) -> io::Result<f64> {
     figure
 }
 
-/// A child that goes when its measurement does.
+/// A child process that is killed and reaped on drop.
 struct Killed(Option<Child>);
 
 impl Drop for Killed {
@@ -84,7 +84,7 @@ impl Drop for Killed {
     }
 }
 
-/// Answers each small message with itself, and the last large one (which says so) with a small one.
+/// Echoes each small message, and acknowledges the large message marked as last with a small one.
 fn raw_echo(listener: &TcpListener) -> io::Result<()> {
     loop {
         let (mut socket, _) = listener.accept()?;
@@ -134,7 +134,7 @@ fn raw(name: Name, address: SocketAddr) -> io::Result<f64> {
                 || socket.read_exact(&mut message),
             )
         }
-        // What a new connection costs at least: that, and a round trip.
+        // The minimum cost of reconnecting: a TCP connect plus one round trip.
         _ => {
             let mut times = Vec::new();
             for _ in 0..CUTS {
@@ -154,7 +154,7 @@ fn sealed_echo(listener: &TcpListener) -> io::Result<()> {
     let mut receiver = Sealed::new(socket.try_clone()?, LARGE_BYTES)?;
     while receiver.receive()? != 1 {}
     socket.write_all(&[0; SMALL_BYTES])?;
-    // Until the other end has had it.
+    // Keep the connection open until the peer has read the acknowledgement.
     socket.read_exact(&mut [0])
 }
 
@@ -182,7 +182,7 @@ fn stream_of(socket: TcpStream, way: Way, serves: bool) -> io::Result<Arc<dyn By
 }
 
 fn carried_echo(listener: &TcpListener, way: Way) -> io::Result<()> {
-    // As a node's sessions do.
+    // Use the same allocator settings as a node's sessions.
     afield_link::sys::keep_freed_memory();
     let stream = stream_of(listener.accept()?.0, way, true)?;
     let session = SessionId([1; 16]);
@@ -208,7 +208,7 @@ fn carried_echo(listener: &TcpListener, way: Way) -> io::Result<()> {
 }
 
 fn carried(name: Name, address: SocketAddr, way: Way) -> io::Result<f64> {
-    // The last connection, to be cut.
+    // The current connection, saved so that the benchmark can break it.
     let last = Arc::new(std::sync::Mutex::new(None));
     let note = Arc::clone(&last);
     let open = move || {
@@ -259,7 +259,7 @@ fn carried(name: Name, address: SocketAddr, way: Way) -> io::Result<f64> {
                 send(0, &message)?;
                 take()?;
                 times.push(start.elapsed().as_nanos() as f64);
-                // Not again at once: home would wait a moment before it tries again.
+                // Pause between disconnections, or home would back off before reconnecting.
                 std::thread::sleep(Duration::from_millis(30));
             }
             Ok(median(times))
@@ -269,7 +269,7 @@ fn carried(name: Name, address: SocketAddr, way: Way) -> io::Result<f64> {
     figure
 }
 
-/// Median nanoseconds of a round trip.
+/// Returns the median duration of `trip` in nanoseconds, timed in batches.
 fn batches(mut trip: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     let mut batches = Vec::with_capacity(BATCHES);
     for _ in 0..BATCHES {
@@ -282,7 +282,7 @@ fn batches(mut trip: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     Ok(median(batches))
 }
 
-/// Bytes in a second, up to the peer's word that all has come.
+/// Returns the throughput in bytes per second, timed until the peer acknowledges the last message.
 fn bulk(
     mut send: impl FnMut(&[u8]) -> io::Result<()>,
     mut take: impl FnMut() -> io::Result<()>,
@@ -298,7 +298,7 @@ fn bulk(
     Ok(BULK_BYTES as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Calls in a second, so many of them open at a time.
+/// Returns the calls per second with `CALLS` calls in flight.
 fn calls(
     mut send: impl FnMut() -> io::Result<()> + Send,
     mut take: impl FnMut() -> io::Result<()>,

@@ -1,6 +1,8 @@
-//! What a message and a lock cost, against a ping-pong over a socket of the same kind, and against redis used for the same.
+//! Benchmarks messages and locks against a ping-pong over the same socket type and against equivalent Redis
+//! commands.
 //!
-//! All of it goes on in this process, so that `afield run --on NODE -- afield bench messages` measures the same from there: sockets are home's then.
+//! All clients run in this process, so `afield run --on NODE -- afield bench messages` measures the same
+//! operations from a node, with the sockets at home.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
@@ -16,19 +18,19 @@ use serde::Serialize;
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
-/// Operations of each kind in a run.
+/// Number of operations of each kind per run.
 const OPERATIONS: u32 = 500;
 
-/// Messages that are sent before the first is waited for.
+/// Number of messages sent in one pipelined batch.
 const AT_ONCE: u32 = 50;
 
-/// What a message says.
+/// The payload of every benchmark message.
 static BODY: [u8; 64] = [b'x'; 64];
 
-/// Longest wait for redis to listen.
+/// Timeout for Redis to start listening.
 const START_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A line of the table: medians, in nanoseconds of one operation.
+/// One result row: median nanoseconds per operation.
 #[derive(Debug, Serialize)]
 struct Figure {
     what: &'static str,
@@ -37,7 +39,7 @@ struct Figure {
     afield_ns: f64,
 }
 
-/// Measures and prints.
+/// Runs the message and lock benchmarks and prints the results.
 pub fn bench(runs: u32, as_json: bool) -> Result<(), Failure> {
     let directory = Directory::new().map_err(Failure::own)?;
     let floor = directory.0.join("ping");
@@ -103,7 +105,7 @@ fn median(values: &mut [f64]) -> Option<f64> {
     values.get(values.len() / 2).copied()
 }
 
-/// A directory that goes with this value.
+/// A temporary directory that is removed on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -130,7 +132,7 @@ fn seqpacket() -> io::Result<OwnedFd> {
     )?)
 }
 
-/// Has a thread send back to one client what it gets.
+/// Spawns a thread that echoes the messages of one client.
 fn serve_ping_pong(path: &Path) -> io::Result<()> {
     let listener = seqpacket()?;
     rustix::net::bind(&listener, &SocketAddrUnix::new(path)?)?;
@@ -148,14 +150,14 @@ fn serve_ping_pong(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A redis server of this benchmark's own, on a UNIX socket only.
+/// A private Redis server that listens only on a Unix socket.
 struct Redis {
     child: Child,
     socket: PathBuf,
 }
 
 impl Redis {
-    /// None if it is not installed.
+    /// Starts the server. Returns `None` if `redis-server` is not installed.
     fn start(directory: &Path) -> io::Result<Option<Self>> {
         let socket = directory.join("redis");
         let started = Command::new("redis-server")
@@ -195,7 +197,7 @@ impl Drop for Redis {
 struct RedisClient(BufReader<UnixStream>);
 
 impl RedisClient {
-    /// Sends commands, and reads as many lines as their answers have.
+    /// Sends `commands` and reads `lines` lines of replies.
     fn ask(&mut self, commands: &str, lines: u32) -> io::Result<()> {
         self.0.get_mut().write_all(commands.as_bytes())?;
         let mut line = String::new();
@@ -209,7 +211,7 @@ impl RedisClient {
     }
 }
 
-/// Lines of the answer to `BRPOP`: an array of two texts.
+/// Number of lines in a `BRPOP` reply, which is an array of two strings.
 const POPPED: u32 = 5;
 
 struct Bench {
@@ -254,7 +256,8 @@ impl Bench {
         })
     }
 
-    /// Nanoseconds of one operation; nothing without redis.
+    /// Measures one table cell in nanoseconds per operation. Returns `None` for the Redis column if Redis is
+    /// not installed.
     fn run(&mut self, row: usize, kind: usize) -> Result<Option<f64>, Failure> {
         let start = Instant::now();
         match kind {
@@ -264,7 +267,7 @@ impl Bench {
             _ => self.ask_afield(row)?,
         }
         let elapsed = start.elapsed().as_nanos() as f64 / f64::from(OPERATIONS);
-        // What is left is not measured.
+        // Discard leftover messages outside the timed section.
         match kind {
             1 => self
                 .redis
@@ -280,7 +283,7 @@ impl Bench {
     fn ping_pong(&mut self, row: usize) -> io::Result<()> {
         let mut buffer = [0; 256];
         let at_once = if row == 2 { AT_ONCE } else { 1 };
-        // A lock is two requests.
+        // Locking and unlocking take two requests.
         let trips = if row == 3 {
             2 * OPERATIONS
         } else {

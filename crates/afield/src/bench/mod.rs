@@ -1,7 +1,8 @@
-//! `afield bench`: what computing afield costs, each figure next to a floor measured in the same run.
+//! `afield bench`: measures afield's overhead, comparing each result with a baseline from the same run.
 //!
-//! The work is done by this program itself (`afield bench-work NAME`), natively and afield in turn, so that a machine whose
-//! speed drifts slows both down. Medians and ratios count; single figures of a shared machine mean little.
+//! This binary provides the workloads itself (`afield bench-work NAME`). Native and remote runs alternate, so
+//! that drift in machine speed affects both. Rely on medians and ratios; single measurements on a shared
+//! machine mean little.
 
 mod between_nodes;
 mod delay;
@@ -53,25 +54,25 @@ pub use work::do_work;
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
-    /// What to measure [default: all]
+    /// Benchmarks [default: all]
     #[arg(value_name = "NAME", hide_possible_values = true)]
     pub names: Vec<Name>,
-    /// Where the afield side runs [default: embedded]
+    /// Node to measure on [default: embedded]
     #[arg(long, value_name = "NODE")]
     pub on: Option<String>,
-    /// Files, sockets, messages: on nodes of its own, so far away each way
+    /// Use private nodes with this one-way delay: files, sockets, messages
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub delay: Option<u32>,
-    /// With a delay: over a link of so many megabits in a second, each way
+    /// With --delay: bandwidth limit per direction, in Mbit/s
     #[arg(long, value_name = "MBIT", requires = "delay", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: Option<u32>,
     /// Pairs of runs
     #[arg(long, default_value_t = 7, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub runs: u32,
-    /// For `spread`: how many nodes [default: 1, 2 and 4, one after the other]
+    /// For `spread`: number of nodes [default: 1, 2 and 4 in turn]
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: Option<u32>,
-    /// For `spread`: how many files the project has, which take most of a second each
+    /// For `spread`: number of source files, each taking almost a second to compile
     #[arg(long, hide = true, default_value_t = 24, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub files: u32,
     /// Print a JSON array
@@ -79,19 +80,19 @@ pub struct Bench {
     pub json: bool,
 }
 
-/// What can be measured.
+/// A benchmark name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Name {
-    /// Forwarded null call against a ping-pong of 100 bytes between two processes over the same transport
+    /// Forwarded null call, against an 80-byte ping-pong between two processes over the same transport
     Null,
-    /// A computing loop against the same natively
+    /// CPU-bound loop, against a native run
     Cpu,
     /// Ping-pong over private pipes between two guests
     Pipe,
     /// Ping-pong over a futex between two threads of a guest
     Futex,
-    /// `stat` of one file again and again
+    /// Repeated `stat` of one file
     Stat,
     /// Open, read 4 KiB, close
     Open,
@@ -103,91 +104,93 @@ pub enum Name {
     Start,
     /// `make -j2` of a small C project (needs make and cc)
     Make,
-    /// How long a process still computes after SIGSTOP
+    /// How long a process keeps running after SIGSTOP
     Stop,
     /// Requests to a server, 64 bytes each way, over 16 connections
     Requests,
-    /// The same to one that uses `recv` and `send` in place of `read` and `write`
+    /// Like `requests`, but the server uses `recv`/`send`, not `read`/`write`
     RequestsRecv,
-    /// The same to one that has a thread for each connection
+    /// Like `requests`, with a server thread per connection
     RequestsThreads,
-    /// Connections to a server, one after the other, a request on each
+    /// Sequential connections to a server, with one request each
     Accept,
     /// 256 MiB from a server, in writes of 64 KiB
     Send,
     /// 256 MiB to a server, in reads of 64 KiB
     Receive,
-    /// write and read of 1 byte that a native peer sends back
+    /// Ping-pong of 1 byte with a native echo server
     Ping1,
-    /// The same with 4 KiB
+    /// 4 KiB TCP ping-pong
     Ping4k,
-    /// The same with 64 KiB
+    /// 64 KiB TCP ping-pong
     Ping64k,
-    /// 64 bytes to and fro over the encrypted link, against TCP
+    /// 64-byte ping-pong over the encrypted link, against TCP
     LinkPing,
     /// 512 MiB one way over the link, in frames of 256 KiB
     LinkBulk,
     /// Calls of 64 bytes over the link, 1,000 at a time
     LinkCalls,
-    /// From the loss of a connection to the answer over the next, against connecting
+    /// Time from connection loss to the next reply, against a plain TCP connect
     LinkResume,
-    /// Where the time of a null call to the node goes, stage by stage (only if named)
+    /// Per-stage latency of a null RPC to the node (only if named)
     Rpc,
     /// Messages and locks against a ping-pong and redis (only if named)
     Messages,
-    /// A process with 16 MiB to 1 GiB, idle and written, to another node, against a copy of as many bytes (only if named)
+    /// Move of an idle or writing process of 16 MiB to 1 GiB between nodes, against a plain copy (only if
+    /// named)
     Move,
-    /// `make` and calls at home, spread over up to four nodes that have a part of a CPU each, against `make` with as much CPU, distcc and icecc (only if named)
+    /// `make` spread over up to four CPU-limited nodes, against local `make` with equal CPU, distcc and
+    /// icecc; also syscall overhead at home (only if named)
     Spread,
-    /// All of the following (only if named)
+    /// All file benchmarks (only if named)
     Files,
-    /// `true` in a session that has to be made for it, on a node that has kept nothing
+    /// `true` including session setup, on a node with cold caches
     Session,
-    /// Start of `python3`, again
+    /// Warm start of `python3`
     Python,
-    /// The same on a node that has kept nothing, in a session that is there
+    /// Start of `python3` with cold caches, in an existing session
     ColdPython,
-    /// A shell script of 40 processes, again
+    /// Shell script of 40 processes, warm
     Script,
-    /// `cc -c` of a small file, again
+    /// `cc -c` of a small file, warm
     Compile,
-    /// The same of one that is four times as long
+    /// Like `compile`, with four times the code
     LongCompile,
-    /// The same on a node that has kept nothing
+    /// `cc -c` of a small file with cold caches
     ColdCompile,
     /// `tar -x` of 2,000 small files
     Untar,
-    /// `git status` of 2,000 files, again
+    /// `git status` of 2,000 files, warm
     Status,
-    /// `grep -r` through 2,000 files, again
+    /// `grep -r` through 2,000 files, warm
     Grep,
-    /// The same on a node that has never seen any of them
+    /// `grep -r` through 2,000 files with cold caches
     ColdTree,
-    /// `find` through 500 directories on a node that has never seen any of them
+    /// `find` through 500 directories with cold caches
     ColdWalk,
     /// A million numbers printed into a pipe
     Print,
     /// 10 MB read from a pipe
     Input,
-    /// 1 GiB of a new file from its beginning to its end
+    /// Sequential read of a new 1 GiB file
     Read,
-    /// 1 GiB to a new file, with `fsync`
+    /// Write and `fsync` a 1 GiB file
     Fill,
-    /// 2,000 reads of 4 KiB in a new file
+    /// 2,000 random uncached 4 KiB reads
     Random,
-    /// 500 files made, looked at, renamed and removed
+    /// Create, stat, rename and remove 500 files
     Storm,
 }
 
 impl Name {
-    /// Its name on the command line.
+    /// Returns the benchmark's command-line name.
     fn text(self) -> String {
         self.to_possible_value()
             .map(|value| value.get_name().to_owned())
             .unwrap_or_default()
     }
 
-    /// What it is compared with, in the order in which that is measured.
+    /// Returns the names of the benchmark's baselines, in measurement order.
     fn floors(self) -> &'static [&'static str] {
         match self {
             Self::Null => &["ping-pong over the transport"],
@@ -214,12 +217,12 @@ impl Name {
         matches!(self, Self::Ping1 | Self::Ping4k | Self::Ping64k)
     }
 
-    /// A file from end to end.
+    /// Returns whether the benchmark reads or writes a whole file sequentially.
     fn is_stream(self) -> bool {
         matches!(self, Self::Read | Self::Fill)
     }
 
-    /// Those that [`Files`](Self::Files) stands for.
+    /// The benchmarks that [`Files`](Self::Files) expands to.
     const FILES: &[Self] = &[
         Self::Session,
         Self::Python,
@@ -241,7 +244,7 @@ impl Name {
         Self::Storm,
     ];
 
-    /// It has to be named to be measured.
+    /// Returns whether the benchmark runs only when named explicitly.
     fn is_special(self) -> bool {
         matches!(
             self,
@@ -261,7 +264,7 @@ impl Name {
     }
 }
 
-/// Runs the benchmarks and prints what they found.
+/// Runs the selected benchmarks and prints the results.
 pub fn bench(options: &Bench) -> Result<(), Failure> {
     let names = if options.names.is_empty() {
         let figures = Name::value_variants().iter().copied();
@@ -303,7 +306,7 @@ pub fn bench(options: &Bench) -> Result<(), Failure> {
             .rate
             .and_then(|rate| NonZeroU64::new(u64::from(rate) * 125_000)),
     });
-    // What is made for this is removed in any case.
+    // Catch termination signals so that temporary files and processes are always cleaned up.
     sys::process::note_ends();
     if let (Some(line), [Name::Messages]) = (line, &names[..]) {
         return between_nodes::bench(line, options.runs, options.json);
@@ -313,10 +316,10 @@ pub fn bench(options: &Bench) -> Result<(), Failure> {
         Some(_) => far::NAME,
         None => options.on.as_deref().unwrap_or("embedded"),
     };
-    // A server that ends is a failure of what is measured, and a reader that has gone ends it too.
+    // Report a dead server or a closed output pipe as an error instead of dying of SIGPIPE.
     sys::process::ignore_broken_pipes();
     let mut output = io::stdout();
-    // The agent and the world are there before anything counts.
+    // Start the agent and the sandbox before any measurement.
     if !names.iter().all(|name| name.is_link()) && options.delay.is_none() {
         run_once(&afield(on, &[OsString::from("true")])?)?;
     }
@@ -373,7 +376,7 @@ fn measure(name: Name, on: &str, far: Option<&Far>, runs: u32) -> Result<Figure,
     Ok(Figure::new(name, name.floors(), &values))
 }
 
-/// Measures so many times, unless a signal ends that.
+/// Calls `measure` `runs` times, stopping with an error on a termination signal.
 fn repeat(runs: u32, measure: impl Fn() -> Result<Vec<f64>, Failure>) -> Result<Vec<Vec<f64>>, Failure> {
     let once = |_| {
         let values = measure();
@@ -385,7 +388,7 @@ fn repeat(runs: u32, measure: impl Fn() -> Result<Vec<f64>, Failure>) -> Result<
     (0..runs).map(once).collect()
 }
 
-/// Measures the floors, and then afield.
+/// Performs one run of a benchmark: first the baselines, then afield.
 fn run(name: Name, on: &str, far: Option<&Far>, project: Option<&Project>) -> Result<Vec<f64>, Failure> {
     if name.is_link() {
         use link::Way;
@@ -436,7 +439,8 @@ fn own(work: Name) -> Result<Vec<OsString>, Failure> {
     Ok(vec![own_program()?, "bench-work".into(), work.text().into()])
 }
 
-/// The command on a node, where it stays: most that are measured do nothing but wait for home.
+/// Builds the command line that runs `command` on the node `on`. It uses `--stay`, because most workloads
+/// only wait for home and would be moved there.
 fn afield(on: &str, command: &[OsString]) -> Result<Vec<OsString>, Failure> {
     let mut words = vec![own_program()?];
     words.extend(["run", "--stay", "--on", on, "--"].map(OsString::from));
@@ -466,7 +470,7 @@ fn time(words: &[OsString]) -> Result<f64, Failure> {
     Ok(start.elapsed().as_nanos() as f64)
 }
 
-/// What a work process says: nanoseconds of one operation.
+/// Runs a workload process and returns the nanoseconds per operation that it prints.
 fn report_of(words: &[OsString]) -> Result<f64, Failure> {
     report_of_command(command(words))
 }

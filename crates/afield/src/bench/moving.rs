@@ -1,6 +1,7 @@
-//! How long a process stands still when it is moved, and how long a move takes, against a plain copy of the same bytes over the same link.
+//! Benchmarks the downtime and total duration of a process move, against a plain copy of as many bytes over
+//! the same link.
 //!
-//! Processes move from a node behind a relay to the embedded one, so that their memory crosses the link once.
+//! Processes move from a node behind a relay to the embedded node, so their memory crosses the link once.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};
@@ -14,15 +15,15 @@ use super::far::{self, Far};
 use super::{afield, command, own_program};
 use crate::failure::Failure;
 
-/// Sizes of processes, in MiB.
+/// Memory sizes of the moved processes, in MiB.
 const SIZES: [u32; 3] = [16, 256, 1024];
 
-/// What a process that writes changes: so many pages at a time, 100 MiB in a second.
+/// Number of pages that a writing process dirties per `WRITE_PERIOD`, which amounts to 100 MiB/s.
 const PAGES_WRITTEN: usize = 256;
 const WRITE_PERIOD: Duration = Duration::from_millis(10);
 const PAGE_BYTES: usize = 4096;
 
-/// A line of the table: medians, in nanoseconds.
+/// One result row, with median times in nanoseconds.
 #[derive(Debug, Serialize)]
 struct Figure {
     mebibytes: u32,
@@ -32,11 +33,11 @@ struct Figure {
     copy_ns: u64,
 }
 
-/// Has so many MiB of memory, and changes it all the time or not at all, until somebody ends it.
+/// Allocates `mebibytes` MiB and runs until killed, continuously dirtying the memory if `writes` is set.
 pub fn hold(mebibytes: u32, writes: bool) -> io::Result<()> {
     let mut memory = vec![0u8; (mebibytes as usize) << 20];
     let pages = memory.len() / PAGE_BYTES;
-    // No page is like another, or empty.
+    // Make every page distinct and non-zero.
     for (number, page) in memory.chunks_exact_mut(PAGE_BYTES).enumerate() {
         page[..8].copy_from_slice(&(number as u64 + 1).to_ne_bytes());
     }
@@ -55,7 +56,7 @@ pub fn hold(mebibytes: u32, writes: bool) -> io::Result<()> {
     }
 }
 
-/// A process that is moved; ends when dropped.
+/// The process to be moved, killed on drop.
 struct Held(Child);
 
 impl Held {
@@ -85,7 +86,7 @@ impl Drop for Held {
     }
 }
 
-/// Measures and prints.
+/// Runs the move benchmark and prints the results.
 pub fn bench(far: &Far, runs: u32, json: bool) -> Result<(), Failure> {
     let mut output = io::stdout();
     if !json {

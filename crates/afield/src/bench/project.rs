@@ -1,17 +1,17 @@
-//! A small C project to build: what a compile farm does all day.
+//! A small generated C project, as a typical compile farm workload.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// A project in a directory of its own, removed when dropped.
+/// A C project in a temporary directory that is removed on drop.
 #[derive(Debug)]
 pub struct Project {
     directory: PathBuf,
 }
 
 impl Project {
-    /// Writes a project of so many files with so many functions each to a new directory for temporary files.
+    /// Generates `files` source files with `functions` functions each in a new temporary directory.
     pub fn new(files: usize, functions: usize) -> io::Result<Self> {
         let directory = std::env::temp_dir().join(format!("afield-bench-project-{}", std::process::id()));
         fs::create_dir(&directory)?;
@@ -40,12 +40,12 @@ impl Project {
         Ok(project)
     }
 
-    /// Where it is.
+    /// Returns the project's directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Removes what has been built.
+    /// Removes the build outputs.
     pub fn clean(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.directory)? {
             let path = entry?.path();
@@ -59,7 +59,7 @@ impl Project {
 
 impl Drop for Project {
     fn drop(&mut self) {
-        // A directory that is left among temporary files does no harm.
+        // A leftover temporary directory is harmless.
         let _ = fs::remove_dir_all(&self.directory);
     }
 }

@@ -1,4 +1,4 @@
-//! Where the time of a call to a node goes: a null call over the agent's own link, stage by stage.
+//! Per-stage latency breakdown of a null RPC over the agent's link to a node.
 
 use std::io::{self, Write};
 
@@ -8,10 +8,10 @@ use serde::Serialize;
 use crate::config::{Options, Settings, Target};
 use crate::failure::Failure;
 
-/// Calls for each of the runs that the user asks for.
+/// Number of null calls for each run requested with `--runs`.
 const CALLS_PER_RUN: u32 = 300;
 
-/// A line of the table.
+/// One row of the latency table.
 #[derive(Debug, Serialize)]
 struct Line {
     side: &'static str,
@@ -19,7 +19,7 @@ struct Line {
     median_ns: u64,
 }
 
-/// Measures and prints.
+/// Measures null RPCs to the node `on` and prints the latency of each stage.
 pub fn bench(on: &str, runs: u32, json: bool) -> Result<(), Failure> {
     let options = Options {
         on: Some(on.to_owned()),
@@ -104,7 +104,8 @@ fn lines(measured: &[Measured]) -> Vec<Line> {
     ]
 }
 
-/// Half of what nobody has measured. The node's last stage, its return from the kernel, may lie within the way already.
+/// Estimates the one-way transit time as half of the time not covered by any measured stage. The node's last
+/// stage, returning from the send system call, may overlap with the transit.
 fn ways(it: &Measured) -> u64 {
     let home = it.stub + it.envelope + it.encrypt + it.send + it.decrypt + it.dispatch + it.wake;
     it.whole.saturating_sub(home + it.served.total()) / 2

@@ -1,16 +1,16 @@
-//! What encryption alone costs: a message over plain TCP as records of AES-128-GCM, without anything else that a link does. No
-//! encrypted link can be faster than this on the same processors.
+//! The encryption-only baseline: messages sent as AES-128-GCM records over plain TCP, without any other link
+//! processing. This is an upper bound on the speed of an encrypted link on the same CPUs.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-/// Bytes of a record, without and with its tag.
+/// Record size without and with the authentication tag.
 const PLAIN_BYTES: usize = 16 << 10;
 const SEALED_BYTES: usize = PLAIN_BYTES + 16;
 
-/// One end, for messages of `bytes` bytes, a multiple of [`PLAIN_BYTES`].
+/// One end of an encrypted connection. Messages have a fixed size, which is a multiple of [`PLAIN_BYTES`].
 pub struct Sealed {
     socket: TcpStream,
     key: LessSafeKey,
@@ -36,7 +36,7 @@ impl Sealed {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Sends a message.
+    /// Encrypts and sends a message.
     pub fn send(&mut self, message: &[u8]) -> io::Result<()> {
         for (text, record) in message
             .chunks(PLAIN_BYTES)
@@ -51,7 +51,7 @@ impl Sealed {
         self.socket.write_all(&self.records)
     }
 
-    /// Receives one, and gives its first byte.
+    /// Receives and decrypts a message, and returns its first byte.
     pub fn receive(&mut self) -> io::Result<u8> {
         self.socket.read_exact(&mut self.records)?;
         for record in self.records.chunks_mut(SEALED_BYTES) {

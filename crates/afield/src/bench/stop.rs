@@ -1,7 +1,7 @@
-//! How long a process computes after it has been sent `SIGSTOP`.
+//! Measures how long a process keeps running after it is sent `SIGSTOP`.
 //!
-//! The process reads the clock all the time. Once it has been continued it says when it did so last before the pause; the
-//! monotonic clock of a guest is home's.
+//! The process reads the clock in a loop. After `SIGCONT` it prints its last reading before the pause. The
+//! times are comparable because a guest's monotonic clock matches home's.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Read};
@@ -13,11 +13,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::failure::Failure;
 
-/// How long the process is stopped. Less than that between two looks at the clock is no stop.
+/// How long the process stays stopped. Only a gap above `GAP_NS` between two clock readings counts as a stop.
 const PAUSE: Duration = Duration::from_millis(600);
 const GAP_NS: i64 = 250_000_000;
 
-/// Less counts as this.
+/// Lower bound to which the measured stop latency is clamped.
 const SHORTEST_NS: f64 = 1000.0;
 
 /// The monotonic clock, in nanoseconds.
@@ -26,7 +26,7 @@ fn now() -> i64 {
     time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
-/// What the process does; gives the time of its last look before the pause.
+/// Reads the clock in a loop until it detects a pause, and returns the last reading before it.
 pub fn compute() -> f64 {
     println!("ready");
     let mut last = now();
@@ -39,7 +39,8 @@ pub fn compute() -> f64 {
     }
 }
 
-/// Starts the process by these words, stops and continues it; nanoseconds from the signal to the process's last look.
+/// Spawns the command `words`, then stops and continues it. Returns the nanoseconds from `SIGSTOP` to its
+/// last clock reading.
 pub fn measure(words: &[OsString]) -> Result<f64, Failure> {
     let mut child = super::command(words)
         .stdout(Stdio::piped())
@@ -52,7 +53,7 @@ pub fn measure(words: &[OsString]) -> Result<f64, Failure> {
         };
         let mut output = BufReader::new(output);
         output.read_line(&mut String::new())?;
-        // Not always at the same time of whatever somebody does periodically.
+        // Randomize the timing to avoid synchronizing with periodic activity.
         std::thread::sleep(Duration::from_millis(
             50 + (now() % 100_000_000) as u64 / 1_000_000,
         ));
@@ -63,11 +64,11 @@ pub fn measure(words: &[OsString]) -> Result<f64, Failure> {
         let mut text = String::new();
         output.read_to_string(&mut text)?;
         let last: f64 = text.trim().parse().map_err(|_| io::ErrorKind::InvalidData)?;
-        // It may have been preempted when the signal was sent.
+        // The difference is negative if the process was already preempted when the signal was sent.
         Ok((last - sent as f64).max(SHORTEST_NS))
     })();
     if result.is_err() {
-        // It may be stopped still, or compute for ever.
+        // The child may still be stopped, or may spin forever.
         let _ = child.kill();
     }
     let _ = child.wait();

@@ -1,4 +1,4 @@
-//! The work that is timed: most print the median nanoseconds of one operation, servers the port they serve at.
+//! The timed workloads. Most print the median nanoseconds per operation; servers print their port.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -11,13 +11,15 @@ use super::figure::median;
 use super::sockets;
 use crate::sys::{child, process};
 
-/// Operations timed together.
+/// Number of operations per timed batch.
 pub const BATCH: usize = 200;
-/// Batches; their median counts.
+/// Number of batches, of which the median is reported.
 pub const BATCHES: usize = 15;
 
-/// Does the work and gives the median nanoseconds of one operation, if that is what it finds out. `port`: where the peer
-/// of a ping serves; without it this is the peer. Other programs' work is not done here.
+/// Runs the workload `work` and returns the median nanoseconds per operation, if it measures that itself.
+///
+/// For a ping workload, `port` is the echo server's port; without it, this process is the echo server.
+/// Benchmarks that run external programs are not supported here.
 pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     let ns = match work {
         Name::Null => batches(BATCH, || {
@@ -50,7 +52,7 @@ pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     ns.map(Some)
 }
 
-/// Median of batches of an operation.
+/// Times `operation` in batches of `count` and returns the median nanoseconds per operation.
 pub fn batches(count: usize, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     operation()?;
     let mut times = Vec::with_capacity(BATCHES);
@@ -64,7 +66,7 @@ pub fn batches(count: usize, mut operation: impl FnMut() -> io::Result<()>) -> i
     Ok(median(times))
 }
 
-/// Some tens of milliseconds of integer and memory work.
+/// Performs a few tens of milliseconds of integer and memory work.
 fn compute() -> u64 {
     let mut table = vec![0u64; 1 << 15];
     let mut state = 0x2545_f491_4f6c_dd1du64;
@@ -78,8 +80,8 @@ fn compute() -> u64 {
     table.iter().fold(0, |sum, value| sum ^ value)
 }
 
-/// Keeps the calling thread, and what it makes from now on, on the processor where it is. A ping-pong whose sides the scheduler
-/// places takes ten times as long when they are apart, natively and afield, and says nothing else.
+/// Pins the calling thread, and its future threads and children, to the current CPU. A ping-pong across CPUs
+/// is ten times slower, natively and on a node, so an unpinned run would only measure scheduler placement.
 fn stay_on_processor() -> io::Result<()> {
     let mut here = rustix::thread::CpuSet::new();
     here.set(rustix::thread::sched_getcpu());
@@ -108,7 +110,7 @@ fn pipe() -> io::Result<f64> {
 
 fn futex() -> io::Result<f64> {
     stay_on_processor()?;
-    // Even: ours to move; odd: the other's.
+    // Even values mean this thread's turn, odd values the other thread's.
     let turn = Arc::new(AtomicU32::new(0));
     let theirs = Arc::clone(&turn);
     const END: u32 = u32::MAX;
@@ -138,7 +140,7 @@ fn futex() -> io::Result<f64> {
     })?;
     turn.store(END, Ordering::Release);
     child::futex_wake(&turn);
-    // It does not panic.
+    // The thread cannot panic.
     let _ = other.join();
     Ok(result)
 }

@@ -1,4 +1,4 @@
-//! Commands for programs that work together: locks, mail, names, and the log.
+//! Command-line definitions of the coordination commands: locks, mail, names and the event log.
 
 use std::ffi::OsString;
 
@@ -11,10 +11,10 @@ use clap::{Args, Subcommand};
                   -E if the lock was not acquired in time."
 )]
 pub struct Lock {
-    /// Hold it together with others who share it
+    /// Take a shared lock
     #[arg(short, long)]
     pub shared: bool,
-    /// Hold it alone, which is the default
+    /// Take an exclusive lock (default)
     #[arg(short = 'x', short_alias = 'e', long, conflicts_with = "shared")]
     pub exclusive: bool,
     /// Fail rather than wait
@@ -26,22 +26,22 @@ pub struct Lock {
         conflicts_with = "wait"
     )]
     pub no_wait: bool,
-    /// Wait no longer than this
+    /// Maximum time to wait
     #[arg(short, long, visible_alias = "timeout", value_name = "SECONDS", value_parser = seconds)]
     pub wait: Option<f64>,
-    /// Exit status if the lock cannot be had
+    /// Exit status on conflict or timeout
     #[arg(short = 'E', long, value_name = "STATUS", default_value_t = 1)]
     pub conflict_exit_code: u8,
-    /// Keep it for so long if this machine is cut off [default: 10]
+    /// How long the lock survives a disconnection [default: 10]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub lease: Option<f64>,
-    /// Give it back when COMMAND ends, whatever its children do
+    /// Unlock when COMMAND exits, even if its children remain
     #[arg(short = 'o', long)]
     pub close: bool,
     /// Execute COMMAND in place of this process
     #[arg(short = 'F', long, conflicts_with = "close")]
     pub no_fork: bool,
-    /// Run this by the shell
+    /// Run TEXT in a shell
     #[arg(
         short = 'c',
         long = "command",
@@ -49,10 +49,10 @@ pub struct Lock {
         conflicts_with = "command"
     )]
     pub shell: Option<OsString>,
-    /// Have these nodes give it, by majority
+    /// Lock on a majority of these nodes
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with_all = ["no_fork", "lease"])]
     pub at: Vec<String>,
-    /// Who gives it [default: home; with --at: agreed]
+    /// Lock type [default: home; with --at: agreed]
     #[arg(
         long,
         value_enum,
@@ -60,10 +60,10 @@ pub struct Lock {
         hide_possible_values = true
     )]
     pub kind: Option<LockKind>,
-    /// Only tell if TOKEN holds it, by exit status 0 or 1
+    /// Only test if TOKEN holds the lock; exit 0 or 1
     #[arg(long, value_name = "TOKEN", conflicts_with_all = ["command", "shell"])]
     pub check: Option<u64>,
-    /// The lock
+    /// Lock name
     #[arg(hide = true)]
     pub name: String,
     /// The command and its arguments
@@ -71,20 +71,20 @@ pub struct Lock {
     pub command: Vec<OsString>,
 }
 
-/// Who gives a lock.
+/// The authority that grants a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LockKind {
-    /// Home's agent.
+    /// Granted by home's agent.
     Home,
-    /// A majority of nodes.
+    /// Granted by a majority of nodes.
     Agreed,
-    /// The same; but home keeps it for its next programs until another home wants it.
+    /// Granted by a majority of nodes, then cached at home until another home asks.
     Token,
 }
 
 #[derive(Debug, Args)]
 pub struct Locks {
-    /// Those that this node gives
+    /// List this node's locks
     #[arg(long, value_name = "NODE")]
     pub at: Option<String>,
     /// Print a JSON array
@@ -92,13 +92,13 @@ pub struct Locks {
     pub json: bool,
 }
 
-/// How long something is waited for.
+/// Timeout options.
 #[derive(Debug, Default, Args)]
 pub struct Patience {
     /// Fail rather than wait
     #[arg(short, long, conflicts_with = "wait")]
     pub no_wait: bool,
-    /// Wait no longer than this
+    /// Maximum time to wait
     #[arg(short, long, value_name = "SECONDS", value_parser = seconds)]
     pub wait: Option<f64>,
 }
@@ -106,7 +106,7 @@ pub struct Patience {
 #[derive(Debug, Args)]
 #[command(after_help = "A mailbox is created on first use. Exit status 1: timed out, or no receiver.")]
 pub struct Mail {
-    /// Mailboxes of this node, which several homes may trust
+    /// Use this node's mailboxes, shared between homes
     #[arg(long, global = true, value_name = "NODE")]
     pub at: Option<String>,
     #[command(subcommand)]
@@ -119,13 +119,13 @@ pub enum MailCommand {
     Send {
         #[command(flatten)]
         patience: Patience,
-        /// Only to a receiver that waits: the mailbox does not keep it
+        /// Deliver only to a waiting receiver; do not queue
         #[arg(long)]
         direct: bool,
-        /// Wait until a receiver has it
+        /// Wait until it is received
         #[arg(long)]
         received: bool,
-        /// Do not wait for anything: it may be lost
+        /// Do not wait; the message may be lost
         #[arg(long, conflicts_with_all = ["received", "wait", "no_wait"])]
         unacknowledged: bool,
         /// The mailbox
@@ -133,11 +133,11 @@ pub enum MailCommand {
         /// The message [default: standard input]
         message: Option<OsString>,
     },
-    /// Send a message and print the answer
+    /// Send a message and print the reply
     Call {
         #[command(flatten)]
         patience: Patience,
-        /// Only to a receiver that waits: the mailbox does not keep it
+        /// Deliver only to a waiting receiver; do not queue
         #[arg(long)]
         direct: bool,
         /// The mailbox
@@ -154,7 +154,7 @@ pub enum MailCommand {
     Receive {
         #[command(flatten)]
         patience: Patience,
-        /// Go on with the next message
+        /// Keep receiving messages
         #[arg(short, long)]
         follow: bool,
         /// The mailbox
@@ -163,7 +163,7 @@ pub enum MailCommand {
         #[arg(trailing_var_arg = true, value_name = "COMMAND")]
         command: Vec<OsString>,
     },
-    /// Make sockets for programs: each packet is a message
+    /// Create a mailbox's sockets; one packet per message
     Open {
         /// The mailbox
         name: String,
@@ -178,7 +178,7 @@ pub enum MailCommand {
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// Names of these nodes, which several homes may trust
+    /// Use these nodes' registries, shared between homes
     #[arg(long, global = true, value_name = "NODE,...", value_delimiter = ',')]
     pub at: Vec<String>,
     #[command(subcommand)]
@@ -193,16 +193,16 @@ pub enum NameCommand {
         after_help = "COMMAND finds the service's unique id in AFIELD_SERVICE_ID."
     )]
     Publish {
-        /// Its version, for example 2.1
+        /// Service version, such as 2.1
         #[arg(long, value_name = "VERSION")]
         version: Option<String>,
-        /// Where it serves, for example HOST:PORT
+        /// Service address, for example HOST:PORT
         #[arg(long, value_name = "ADDRESS")]
         address: Option<String>,
-        /// Only for these homes, by their keys as `afield key` shows them
+        /// Restrict to these homes, by their keys from `afield key`
         #[arg(long = "for", value_name = "KEY,...", value_delimiter = ',')]
         homes: Vec<String>,
-        /// Its name
+        /// Service name
         key: String,
         /// The command and its arguments
         #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
@@ -213,25 +213,25 @@ pub enum NameCommand {
     Find {
         #[command(flatten)]
         patience: Patience,
-        /// Only this version: 2 is any 2.x
+        /// Version filter: 2 matches 2.x
         #[arg(long, value_name = "VERSION", requires = "key")]
         version: Option<String>,
-        /// By its unique id
+        /// Find by ID
         #[arg(long, conflicts_with = "key")]
         id: Option<String>,
-        /// By its process, with `NODE:` if it has to compute there
+        /// Find by process; with `NODE:`, only if it runs there
         #[arg(long, value_name = "[NODE:]PID", conflicts_with_all = ["key", "id"])]
         pid: Option<String>,
-        /// Print all, one a line
+        /// Print all matches
         #[arg(long)]
         all: bool,
-        /// Its name
+        /// Service name
         #[arg(required_unless_present_any = ["id", "pid"])]
         key: Option<String>,
     },
-    /// Print when services of a name come and go
+    /// Watch a name's services start and stop
     Watch {
-        /// The name
+        /// Service name
         key: String,
     },
     /// List all services
@@ -248,13 +248,13 @@ pub enum NameCommand {
                   machines' clocks."
 )]
 pub struct Log {
-    /// Go on with what happens next
+    /// Keep printing new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Only what is later than this logical time
+    /// Show only events after this logical time
     #[arg(long, value_name = "TIME", default_value_t = 0)]
     pub after: u64,
-    /// Print a JSON object a line
+    /// Print JSON Lines
     #[arg(long)]
     pub json: bool,
 }

@@ -1,4 +1,4 @@
-//! `afield agent`.
+//! The `afield agent` command.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use super::{become_daemon, output};
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
-/// Serves until it is stopped or idle for long.
+/// Runs the agent until it is stopped or reaches its idle timeout.
 pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
     become_daemon(settings)?;
     let mut node_arguments = vec!["node".into()];
@@ -49,7 +49,7 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// The nodes of the configuration, as it is when somebody wants to know.
+/// Returns a closure that lists the known nodes, reloading the configuration on each call.
 fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     let options = options.clone();
     move || {
@@ -67,7 +67,7 @@ fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     }
 }
 
-/// Ends the agent. That none runs is as good.
+/// Stops the agent. Also succeeds if none is running.
 pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     match client::stop(&settings.runtime(), force)? {
         Stopped::None | Stopped::Ended => Ok(0),
@@ -88,7 +88,7 @@ pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     }
 }
 
-/// Tells about the agent.
+/// Prints the agent's status.
 pub fn status(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let status = client::status(&settings.runtime())?;
     let text = match (status, as_json) {
@@ -147,13 +147,13 @@ pub fn status(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Time since a moment that is given in milliseconds since 1970.
+/// Returns the time elapsed since a Unix timestamp in milliseconds.
 pub(super) fn since(started_ms: u64) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(Duration::from_millis(started_ms))
 }
 
-/// A span as `[days-]hours:minutes:seconds`, shortened as ps(1) does.
+/// Formats a duration as `[[days-]hours:]minutes:seconds`, like ps(1).
 pub(super) fn clock(span: Duration) -> String {
     let seconds = span.as_secs();
     let (days, hours, minutes, seconds) = (

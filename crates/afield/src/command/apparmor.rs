@@ -155,7 +155,7 @@ fn run_parser(action: &str, profile: &str) -> Result<(), Failure> {
             .stdin(Stdio::piped())
             .spawn()?;
         if let Some(mut input) = parser.stdin.take() {
-            // If the parser does not read it, its status reports that.
+            // If the parser does not read the profile, its exit status reports the failure.
             let _ = input.write_all(profile.as_bytes());
         }
         parser.wait()

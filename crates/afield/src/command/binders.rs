@@ -1,7 +1,7 @@
-//! Services that several nodes know, so that none of them is needed.
+//! Service registration on several nodes, so that no node is a single point of failure.
 //!
-//! There is nothing to agree on: a service is registered at each node for as long as its command runs, under one id, and again at a node that was lost and is found. Whoever looks for one asks
-//! all nodes.
+//! No consensus is needed. While its command runs, a service is registered on every node under the same id,
+//! and is registered again when a lost node returns. Lookups query all nodes.
 
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
@@ -12,15 +12,15 @@ use super::coordination::Authority;
 use crate::config::Options;
 use crate::failure::Failure;
 
-/// Time between two attempts to register at a node that was lost.
+/// Interval between attempts to register with an unreachable node.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// Who knows of services: home's agent, or these nodes.
+/// The service registries to use: home's agent, or a set of nodes.
 #[derive(Debug)]
 pub struct Binders<'a> {
-    /// What the command line says.
+    /// The command-line options.
     pub options: &'a Options,
-    /// The nodes; none: home's agent.
+    /// Names of the registry nodes. If empty, home's agent is used.
     pub nodes: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ impl Binders<'_> {
         }
     }
 
-    /// The first that can be reached.
+    /// Returns the first reachable registry, falling back to the last one.
     pub fn any(&self) -> Result<Authority<'_>, Failure> {
         let mut all = self.all();
         let last = all.pop().flatten();
@@ -43,7 +43,8 @@ impl Binders<'_> {
         Ok(Authority::new(self.options, reached.unwrap_or(last)))
     }
 
-    /// Registers a service until this process ends. Gives its id, and a connection that holds it if there is just one.
+    /// Registers a service until this process exits. Returns its id and, if there is only one registry, the
+    /// connection that keeps it registered.
     pub fn publish(
         &self,
         homes: &[String],
@@ -73,7 +74,7 @@ impl Binders<'_> {
                     Ok(mut hub) => {
                         let published = hub.publish_for(&homes, &key, &version, &address, Some(&own));
                         tell(published.map(drop).map_err(Failure::from));
-                        // It says nothing until it ends.
+                        // The hub sends nothing more, so this blocks until the connection ends.
                         let _ = hub.receive();
                     }
                     Err(failure) => tell(Err(failure)),
@@ -85,7 +86,8 @@ impl Binders<'_> {
         Ok((id, None))
     }
 
-    /// Services that fit, as the first node knows them that knows any. Waits until there is one.
+    /// Returns the matching services from the first registry that reports any, waiting up to `wait` for one
+    /// to appear.
     pub fn find(&self, wanted: &Wanted, wait: Duration) -> Result<Vec<Service>, Failure> {
         if self.nodes.len() < 2 {
             return Ok(self.any()?.connect()?.find(wanted, Some(wait))?);
@@ -100,7 +102,7 @@ impl Binders<'_> {
         first(&found, self.nodes.len())
     }
 
-    /// Asks all nodes at once, each in a thread of its own, which ends with the process at the latest.
+    /// Runs `ask` for all nodes in parallel, on detached threads that may live until the process exits.
     fn ask_all<T: Send + 'static>(
         &self,
         ask: impl Fn(&Authority<'_>, &dyn Fn(Result<T, Failure>)) + Clone + Send + 'static,
@@ -117,7 +119,8 @@ impl Binders<'_> {
     }
 }
 
-/// The first answer that is one; or why there is none, which is best said by a node that could be asked.
+/// Returns the first success among `count` replies. If all fail, prefers the error of a node that was
+/// reachable.
 fn first<T>(answers: &Receiver<Result<T, Failure>>, count: usize) -> Result<T, Failure> {
     let mut trouble = Failure::from(Error::Closed);
     for answer in answers.iter().take(count) {

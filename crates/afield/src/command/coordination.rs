@@ -1,4 +1,4 @@
-//! What the commands for locks, mail, names and the log have in common.
+//! Helpers shared by the lock, mail, name and log commands.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -16,7 +16,7 @@ use crate::cli::Patience;
 use crate::config::{Options, Settings, Target};
 use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, plain};
 
-/// Exit status of what did not happen in time.
+/// Exit status for a timeout, a full mailbox, or a missing receiver or service.
 pub const NOT_IN_TIME: u8 = 1;
 
 impl From<Error> for Failure {
@@ -36,21 +36,21 @@ impl From<Error> for Failure {
     }
 }
 
-/// Whom a command asks: this home's agent, or the hub that homes share on a node.
+/// The coordination server that a command uses: this home's agent, or a node's hub shared between homes.
 #[derive(Debug)]
 pub struct Authority<'a> {
-    /// What the command line says.
+    /// The command-line options.
     pub options: &'a Options,
     node: Option<String>,
 }
 
 impl<'a> Authority<'a> {
-    /// Home's agent, unless there is a node.
+    /// Selects the hub of `node`, or home's agent if `node` is `None`.
     pub fn new(options: &'a Options, node: Option<String>) -> Self {
         Self { options, node }
     }
 
-    /// Connects; an agent is started if there is none.
+    /// Connects to the coordination server, starting home's agent if needed.
     pub fn connect(&self) -> Result<Hub, Failure> {
         match &self.node {
             Some(node) => connect_at(self.options, node),
@@ -58,7 +58,7 @@ impl<'a> Authority<'a> {
         }
     }
 
-    /// The same, but starts nothing.
+    /// Connects to the coordination server. Returns `None` instead of starting home's agent.
     pub fn connect_if_running(&self) -> Result<Option<Hub>, Failure> {
         match &self.node {
             Some(node) => connect_at(self.options, node).map(Some),
@@ -67,7 +67,7 @@ impl<'a> Authority<'a> {
     }
 }
 
-/// A node whose hub is asked for.
+/// A node that hosts a shared coordination hub.
 struct Shared {
     name: String,
     address: String,
@@ -105,7 +105,8 @@ fn connect_at(options: &Options, node: &str) -> Result<Hub, Failure> {
         .map_err(Failure::own)
 }
 
-/// Nodes by their names, in an order that is the same for all homes, whatever they call them.
+/// Resolves node names and sorts the nodes by key, so that all homes use the same order whatever their local
+/// names.
 fn find_all(options: &Options, names: &[String]) -> Result<Vec<Shared>, Failure> {
     let found: Result<Vec<_>, _> = names.iter().map(|name| Shared::find(options, name)).collect();
     let mut nodes = found?;
@@ -114,7 +115,8 @@ fn find_all(options: &Options, names: &[String]) -> Result<Vec<Shared>, Failure>
     Ok(nodes)
 }
 
-/// What a lock is called here that these nodes give and this home keeps for its programs, and the request that has the agent do so.
+/// Returns the local name of a token lock, which `nodes` grant and this home caches for its programs, and the
+/// request that sets the lock up in the agent.
 pub fn travel(options: &Options, name: &str, nodes: &[String]) -> Result<(String, String), Failure> {
     let nodes = find_all(options, nodes)?;
     let joined = |word: fn(&Shared) -> String| nodes.iter().map(word).collect::<Vec<_>>().join(",");
@@ -126,7 +128,7 @@ pub fn travel(options: &Options, name: &str, nodes: &[String]) -> Result<(String
     Ok((here, line.finish()))
 }
 
-/// Connects to the hubs of several nodes at once.
+/// Connects to the hubs of several nodes in parallel.
 pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<Hub, Error>>, Failure> {
     let identity = Identity::load_or_make(&Settings::load(options)?.key())?;
     let nodes = find_all(options, names)?;
@@ -147,7 +149,7 @@ pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<
     }))
 }
 
-/// Connects to the agent, which is started if there is none.
+/// Connects to the agent, starting it if needed.
 pub fn connect(options: &Options) -> Result<Hub, Failure> {
     let settings = Settings::load(options)?;
     let runtime = settings.runtime();
@@ -164,7 +166,7 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
     })
 }
 
-/// Connects to the agent if there is one.
+/// Connects to the agent if it is running.
 pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
     let settings = Settings::load(options)?;
     match Hub::connect_in(settings.runtime().path()) {
@@ -174,7 +176,7 @@ pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
     }
 }
 
-/// What the options say of waiting.
+/// Returns the timeout selected by `--wait` or `--no-wait`.
 pub fn limit(patience: &Patience) -> Option<Duration> {
     duration(match patience.no_wait {
         true => Some(0.0),
@@ -182,25 +184,25 @@ pub fn limit(patience: &Patience) -> Option<Duration> {
     })
 }
 
-/// Seconds as a time limit; what is too long for one is none.
+/// Converts seconds to a timeout. A value too large for `Duration` means no timeout.
 pub fn duration(seconds: Option<f64>) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds?).ok()
 }
 
-/// A command with something in its environment.
+/// Builds a command from `words` with one extra environment variable.
 pub fn command(words: &[OsString], variable: &str, value: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(words.first().map(OsString::as_os_str).unwrap_or_default());
     command.args(words.iter().skip(1)).env(variable, value);
     command
 }
 
-/// Executes it in place of this process. Returns only if that fails.
+/// Executes `command` in place of this process. Returns only on failure.
 pub fn replace_by(mut command: Command) -> Failure {
     let error = command.exec();
     not_started(&command, &error)
 }
 
-/// Why a command did not start, as env(1) has it.
+/// Converts an error from starting `command` into a failure with the exit code that env(1) uses.
 pub fn not_started(command: &Command, error: &io::Error) -> Failure {
     Failure {
         message: format!("{}: {}", command.get_program().display(), plain(error)),
@@ -211,13 +213,13 @@ pub fn not_started(command: &Command, error: &io::Error) -> Failure {
     }
 }
 
-/// The exit status that stands for a command's end, as shells have it.
+/// Converts an exit status to a shell-style exit code, using 128 + N for signal N.
 pub fn code(status: ExitStatus) -> u8 {
     let signal = status.signal().map(|signal| 128 + signal);
     status.code().or(signal).unwrap_or(i32::from(crate::failure::OWN)) as u8
 }
 
-/// A value of a line, for people: without control characters.
+/// Returns the value of `key` in a protocol line for display, with control characters replaced by `?`.
 pub fn shown(line: Line<'_>, key: &str) -> String {
     let value = line.value(key).unwrap_or_default();
     value
@@ -226,7 +228,7 @@ pub fn shown(line: Line<'_>, key: &str) -> String {
         .collect()
 }
 
-/// Lines of columns; each column but the last is as wide as it has to be.
+/// Formats a left-aligned table, padding each column but the last to its widest cell.
 pub fn table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());

@@ -1,4 +1,4 @@
-//! `afield explain`.
+//! The `afield explain` command.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Most operations of a cause in the table; the JSON has all.
+/// Maximum number of operations listed per cause in the table. JSON output lists all.
 const OPERATIONS_MAX: usize = 6;
 
-/// Shows the round trips of a process and of its job.
+/// Prints the round trips to home made by a process and by its job.
 pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failure> {
     let Some(explained) = client::explain(&settings.runtime(), pid)? else {
         return Err(Failure::own(format!(
@@ -30,7 +30,7 @@ pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failu
     Ok(0)
 }
 
-/// A cause's name in JSON.
+/// Returns the JSON key of a round-trip cause.
 pub fn key(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => "miss",
@@ -40,7 +40,7 @@ pub fn key(cause: Cause) -> &'static str {
     }
 }
 
-/// A cause's name in the table.
+/// Returns the table label of a round-trip cause.
 fn name(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => "miss",
@@ -50,7 +50,7 @@ fn name(cause: Cause) -> &'static str {
     }
 }
 
-/// What a cause means, and what can be done.
+/// Returns an explanation of a round-trip cause, with advice on avoiding it.
 fn meaning(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => {
@@ -96,7 +96,8 @@ fn totals(lines: &[Line]) -> serde_json::Value {
     object
 }
 
-/// `process` is null for one that has ended. Bytes are payloads, both ways.
+/// Builds the JSON report. `process` is null if the process has exited. Byte counts cover payloads in both
+/// directions.
 fn object(explained: &Explained) -> serde_json::Value {
     json!({
         "pid": explained.pid,
@@ -187,7 +188,7 @@ pub fn text(explained: &Explained) -> String {
             span(trip.mul_f64(all as f64))
         );
     }
-    // Of what is a tenth or more.
+    // Explain each cause that accounts for at least a tenth of the round trips.
     for cause in Cause::ALL {
         if sum(of(&explained.all, cause)).trips * 10 >= all.max(1) {
             let _ = writeln!(text, "\n{}:\n  {}", name(cause), meaning(cause));

@@ -1,4 +1,4 @@
-//! `afield key`.
+//! The `afield key` command.
 
 use afield_link::secure::Identity;
 
@@ -6,7 +6,7 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Shows this machine's key, which is made if there is none.
+/// Prints the fingerprint of this machine's key, generating the key if needed.
 pub fn key(settings: &Settings, fingerprint_only: bool) -> Result<u8, Failure> {
     let path = settings.key();
     let fingerprint = Identity::load_or_make(&path)?.fingerprint();

@@ -1,4 +1,4 @@
-//! `afield ps --links`.
+//! The `afield ps --links` command.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub fn links(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Times are in seconds; those that are not known, and everything about an embedded node's link, are null.
+/// Converts a link to JSON. Times are in seconds. Unknown times and all transport statistics of an embedded
+/// node are null.
 fn object(link: &Link) -> serde_json::Value {
     let transport = link.transport.as_ref();
     let seconds = |span: Duration| span.as_secs_f64();

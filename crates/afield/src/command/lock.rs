@@ -1,4 +1,4 @@
-//! `afield lock` and `afield locks`.
+//! The `afield lock` and `afield locks` commands.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -17,10 +17,10 @@ use crate::cli::{Lock, LockKind, Locks};
 use crate::config::{Options, Settings};
 use crate::failure::{Failure, OWN};
 
-/// How long a command may take to end when its lock is lost.
+/// Time between `SIGTERM` and `SIGKILL` for a command that has lost its lock.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A lock, and who gives it.
+/// An acquired lock of any kind.
 enum Held {
     Home(afield_client::Lock),
     Agreed(AgreedLock),
@@ -45,7 +45,7 @@ impl Held {
     }
 }
 
-/// Runs a command while it holds a lock, as flock(1) does.
+/// Runs a command while holding a lock, like flock(1).
 pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     let kind = kind(&choice)?;
     if let Some(token) = choice.check {
@@ -91,7 +91,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     };
     let mut command = coordination::command(&words, "AFIELD_LOCK_TOKEN", lock.token().to_string());
     if let (Held::Home(lock), false) = (&lock, choice.close) {
-        // Whoever has the descriptor holds the lock: the command's children do, too.
+        // Every process with this descriptor holds the lock, including the command's children.
         rustix::io::fcntl_setfd(lock.connection(), FdFlags::empty())
             .map_err(|errno| Failure::own(io::Error::from(errno)))?;
     }
@@ -121,7 +121,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     })
 }
 
-/// Who is to give the lock.
+/// Determines the lock kind from the options and rejects invalid combinations.
 fn kind(choice: &Lock) -> Result<LockKind, Failure> {
     let (kind, has_nodes) = (choice.kind, !choice.at.is_empty());
     let wrong = match kind {
@@ -143,7 +143,7 @@ fn kind(choice: &Lock) -> Result<LockKind, Failure> {
     Err(Failure::own(wrong))
 }
 
-/// Lists who holds locks, and who waits for them.
+/// Lists the holders and waiters of all locks.
 pub fn locks(choice: &Locks, options: &Options) -> Result<u8, Failure> {
     let authority = Authority::new(options, choice.at.clone());
     let reply = match authority.connect_if_running()? {
@@ -155,7 +155,7 @@ pub fn locks(choice: &Locks, options: &Options) -> Result<u8, Failure> {
     let place = |line: &Line<'_>| {
         let pid = line.number::<u32>("pid").ok().flatten();
         let process = processes.iter().find(|process| Some(process.pid) == pid);
-        // Of another home it is known which one.
+        // For a process of another home, show that home instead of a node.
         let home = line.value("home").map(|home| home.into_owned());
         home.unwrap_or_else(|| process.map_or("home", |process| process.node.as_str()).to_owned())
     };

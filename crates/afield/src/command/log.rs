@@ -1,4 +1,4 @@
-//! `afield log`.
+//! The `afield log` command.
 
 use afield_client::{Line, LineWriter};
 use serde_json::json;
@@ -9,7 +9,7 @@ use crate::cli::Log;
 use crate::config::Options;
 use crate::failure::Failure;
 
-/// Prints what has happened, by logical time.
+/// Prints the event log in logical time order.
 pub fn log(choice: &Log, options: &Options) -> Result<u8, Failure> {
     let hub = match choice.follow {
         true => Some(coordination::connect(options)?),

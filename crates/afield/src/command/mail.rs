@@ -1,4 +1,4 @@
-//! `afield mail`.
+//! The `afield mail` command.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read, Write};
@@ -14,7 +14,7 @@ use crate::cli::MailCommand;
 use crate::failure::Failure;
 use crate::sys::process;
 
-/// Sends, receives, and lists.
+/// Runs an `afield mail` subcommand.
 pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failure> {
     match command {
         MailCommand::Send {
@@ -94,7 +94,7 @@ fn about(name: &str, error: Error) -> Failure {
     }
 }
 
-/// The message of the command line, or standard input.
+/// Returns the message given on the command line, or else reads it from standard input.
 fn body(message: Option<OsString>) -> Result<Vec<u8>, Failure> {
     let body = match message {
         Some(text) => text.into_vec(),
@@ -114,7 +114,7 @@ fn body(message: Option<OsString>) -> Result<Vec<u8>, Failure> {
     }
 }
 
-/// Does with a message what it was received for, and acknowledges it then.
+/// Prints a received message or passes it to the command `words`, and acknowledges it on success.
 fn process(
     mailbox: &mut Mailbox,
     message: &Message,
@@ -156,7 +156,8 @@ fn process(
     Ok(coordination::code(status))
 }
 
-/// Writes a message as it is; on a terminal, or among others, it ends with a newline.
+/// Writes a message verbatim to standard output. Adds a missing final newline on a terminal or if
+/// `is_one_of_many` is set.
 fn print(body: &[u8], is_one_of_many: bool) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     let needs_end = !body.ends_with(b"\n") && (is_one_of_many || stdout.is_terminal());

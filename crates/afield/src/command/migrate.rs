@@ -1,4 +1,4 @@
-//! `afield move`.
+//! The `afield move` command.
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
@@ -17,17 +17,18 @@ use crate::cli::Move;
 use crate::config::{Options, Settings, Target};
 use crate::failure::Failure;
 
-/// Longest wait for the end of processes whose move has failed: a guest ends on its node some time before its deputy does.
+/// How long to wait, after a failed move, to see whether the process was exiting. A guest exits on its node
+/// some time before its deputy does.
 const END_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Moves a process, or several, to where the configuration says.
+/// Moves a process, its tree or its job to the target in `settings`.
 pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<u8, Failure> {
     let place = match settings.target()? {
         Target::Home => None,
-        // Of several that a command gives, the first.
+        // If a launch command provides several instances, use the first.
         Target::Node(place) | Target::Any(place, _) => Some(place),
     };
-    // One that nobody has started afield can be moved, too.
+    // Processes not started by afield can be moved too, so no agent may be running yet.
     let runtime = settings.runtime();
     afield_home::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
     let node = place.as_ref().map(|_| settings.on.value.as_str());
@@ -42,7 +43,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
     };
     let mut failed = Vec::new();
     for (index, &pid) in pids.iter().enumerate() {
-        // Those that share memory move together.
+        // Processes that share memory move together, so this one may have moved already.
         if index > 0 && is_there(&client::ps(&runtime)?, pid, node) {
             continue;
         }
@@ -50,7 +51,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
             failed.push((index, pid, why.message));
         }
     }
-    // Of several, some end meanwhile.
+    // Ignore failures of related processes that exited during the move.
     let deadline = Instant::now() + END_TIME_MAX;
     let left: Vec<_> = failed
         .into_iter()
@@ -63,24 +64,24 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
     }
 }
 
-/// Whether a process is no more, or only waits to be reaped.
+/// Returns whether a process is gone or a zombie.
 fn has_ended(pid: u32) -> bool {
     stat_field(pid, 3).is_none_or(|state| ["Z", "X"].contains(&state.as_str()))
 }
 
-/// Waits for the end of a process until the deadline, and says whether it has ended.
+/// Waits until `deadline` for a process to exit, and returns whether it has.
 fn ends_by(pid: u32, deadline: Instant) -> bool {
     if let Some(process) = Pid::from_raw(pid as i32)
         && let Ok(pidfd) = pidfd_open(process, PidfdFlags::empty())
         && let Ok(time) = Timespec::try_from(deadline.saturating_duration_since(Instant::now()))
     {
-        // However the wait ends, `/proc` has the answer.
+        // Whatever `poll` returns, `/proc` is checked below.
         let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&time));
     }
     has_ended(pid)
 }
 
-/// Whether a process is on this node, or at home if there is none: then it is not afield.
+/// Returns whether a process runs on `node`, or at home if `node` is `None`.
 fn is_there(processes: &[Process], pid: u32, node: Option<&str>) -> bool {
     let process = processes.iter().find(|process| process.pid == pid);
     process.map(|process| process.node.as_str()) == node
@@ -91,7 +92,7 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) ->
     let shows = io::stderr().is_terminal();
     let show = |text: &str| {
         if shows {
-            // Who cannot see it does not need it.
+            // Progress output is best-effort.
             let _ = write!(io::stderr(), "\r\x1b[K{text}");
         }
     };
@@ -123,7 +124,8 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) ->
     ))
 }
 
-/// The processes that move with this one, itself first: its descendants, or its `whole_job`. The job of a process that is not afield is its descendants.
+/// Returns `pid` followed by its descendants or, with `whole_job`, by the rest of its job. For a process at
+/// home, the job is its descendants.
 fn related(guests: &[Process], pid: u32, whole_job: bool) -> Vec<u32> {
     let mut found = vec![pid];
     let own = guests.iter().find(|guest| guest.pid == pid);
@@ -137,13 +139,13 @@ fn related(guests: &[Process], pid: u32, whole_job: bool) -> Vec<u32> {
     descendants(&parents(guests), pid)
 }
 
-/// A process and its descendants, by a list of processes with their parents.
+/// Returns `pid` and its descendants, given a list of (child, parent) pairs.
 fn descendants(parents: &[(u32, u32)], pid: u32) -> Vec<u32> {
     let mut found = vec![pid];
     let mut index = 0;
     while let Some(&process) = found.get(index) {
         for (child, parent) in parents {
-            // A pid that was given out again while the list was made may seem to be its own ancestor.
+            // A pid that was reused while the list was built may appear to be its own ancestor.
             if *parent == process && !found.contains(child) {
                 found.push(*child);
             }
@@ -153,7 +155,7 @@ fn descendants(parents: &[(u32, u32)], pid: u32) -> Vec<u32> {
     found
 }
 
-/// All processes but afield's own, each with its parent.
+/// Returns a (pid, parent) pair for every process except afield's own helpers.
 fn parents(guests: &[Process]) -> Vec<(u32, u32)> {
     let program = |pid: &str| {
         let program = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
@@ -167,12 +169,13 @@ fn parents(guests: &[Process]) -> Vec<(u32, u32)> {
         .collect()
 }
 
-/// The parent of a process or, if that is a guest, of its deputy.
+/// Returns the parent of a process or, for a guest, of its deputy.
 fn parent_of(pid: u32) -> Option<u32> {
     stat_field(pid, 4)?.parse().ok()
 }
 
-/// A field of `/proc/PID/stat` by its number in proc(5), from the third on: the command's name, before that, may hold anything.
+/// Returns a field of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 3: parsing starts
+/// after the command name, which may contain any character.
 fn stat_field(pid: u32, number: usize) -> Option<String> {
     let stat = afield_link::machine::read_proc(format!("/proc/{pid}/stat")).ok()?;
     let (_, fields) = stat.rsplit_once(')')?;

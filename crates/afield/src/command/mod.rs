@@ -1,4 +1,4 @@
-//! What each command does.
+//! Implementations of the subcommands.
 
 mod agent;
 mod apparmor;
@@ -38,7 +38,7 @@ use crate::failure::{Failure, OWN, plain};
 use crate::{bench, doctor, sys};
 use coordination::Authority;
 
-/// The whole program: from the arguments to the exit code.
+/// Parses the arguments, runs the command and returns the exit code.
 pub fn main() -> u8 {
     let mut words = std::env::args_os().skip(1);
     let first = words.next().unwrap_or_default();
@@ -48,7 +48,8 @@ pub fn main() -> u8 {
         return OWN;
     }
     if first == order::WORD {
-        // In the place of another program, of which there may be many: nothing else is looked at.
+        // Executed in place of a program of a spread job. This can happen very often, so skip all other
+        // parsing.
         let Err(why) = order::follow(words.collect());
         let _ = writeln!(io::stderr(), "afield: {why}");
         return OWN;
@@ -61,7 +62,7 @@ pub fn main() -> u8 {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(message) => {
-            // Where there is nobody to tell, the exit code has to do.
+            // If printing fails, the exit code still reports the error.
             let _ = message.print();
             return if message.use_stderr() { OWN } else { 0 };
         }
@@ -78,12 +79,12 @@ pub fn main() -> u8 {
 fn execute(cli: Cli) -> Result<u8, Failure> {
     let Cli { common, command } = cli;
     let mut options = Options {
-        // Agent and embedded node get them, too, and have other working directories.
+        // These paths are passed to the agent and the embedded node, which have other working directories.
         config: common.config.map(absolute),
         runtime_dir: common.runtime_dir.map(absolute),
         ..Options::default()
     };
-    // Descriptors of a job are left as they are: they are the command's.
+    // Leave a job's descriptors untouched, because its command inherits them.
     if !matches!(command, Command::Run(_)) {
         sys::process::open_standard_descriptors();
     }
@@ -212,7 +213,7 @@ fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// Writes to standard output. A reader that has gone is no failure.
+/// Writes to standard output, ignoring a broken pipe.
 fn output(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -223,7 +224,7 @@ fn output(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// What the daemons have in common: nobody reads what they write to a broken pipe, and they log.
+/// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging.
 fn become_daemon(settings: &Settings) -> Result<(), Failure> {
     sys::process::ignore_broken_pipes();
     let filter = settings.log_filter().map_err(Failure::own)?;

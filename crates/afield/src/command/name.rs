@@ -1,4 +1,4 @@
-//! `afield name`.
+//! The `afield name` command.
 
 use afield_client::{Service, Wanted};
 use serde_json::json;
@@ -10,7 +10,7 @@ use crate::cli::NameCommand;
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
-/// Registers services, and finds them.
+/// Runs an `afield name` subcommand to register or look up services.
 pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Result<u8, Failure> {
     let binders = Binders { options, nodes };
     match command {
@@ -43,7 +43,7 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
                 (None, Some(pid)) => Wanted::Pid(by_place(&pid, options)?),
                 (None, None) => Wanted::Name(key.unwrap_or_default(), version.unwrap_or_default()),
             };
-            // Who does not say so does not wait: a name that is misspelt would never come.
+            // Do not wait by default, or a misspelt name would block forever.
             let wait = limit(&patience).unwrap_or_default();
             let found = binders.find(&wanted, wait)?;
             let count = if all { found.len() } else { 1 };
@@ -73,7 +73,7 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
     }
 }
 
-/// The pid in `[NODE:]PID`, if that process computes there.
+/// Parses `[NODE:]PID` and returns the pid. Fails if a node is given and the process is not running there.
 fn by_place(text: &str, options: &Options) -> Result<u32, Failure> {
     let (node, pid) = match text.rsplit_once(':') {
         Some((node, pid)) => (Some(node), pid),

@@ -1,4 +1,4 @@
-//! `afield node`.
+//! The `afield node` command.
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -16,7 +16,7 @@ use crate::config::Settings;
 use crate::failure::{Failure, plain};
 use crate::sys;
 
-/// Serves sessions of homes that are admitted.
+/// Runs the node daemon on `address`, serving admitted homes.
 pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Failure> {
     let address: SocketAddr = address.parse().map_err(|_| {
         Failure::own(format!(
@@ -25,7 +25,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         ))
     })?;
     let path = settings.authorized_homes();
-    // What is wrong with it is to be seen now, not when somebody comes.
+    // Report errors in the file now instead of when a home connects.
     let homes = AuthorizedHomes::load(&path)?;
     for mistake in homes.mistakes() {
         let _ = writeln!(io::stderr(), "afield: {mistake}");
@@ -64,7 +64,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
             true => format!("{name}:{}", bound.port()),
             false => bound.to_string(),
         };
-        // For whoever started the daemon with port 0, or waits until it serves. It does without a reader, too.
+        // For callers that used port 0 or wait for readiness. The daemon also runs if this is not read.
         let _ = output(&format!(
             "listening on {bound}\nadmits {count}: {}\nhomes trust it with: afield trust add {name} {shown} {key}\n",
             path.display()
@@ -74,7 +74,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
     Ok(0)
 }
 
-/// Has this machine's node take no new programs, and end when those that are there have ended.
+/// Makes this machine's node refuse new programs and exit once the running ones have finished.
 pub fn drain(settings: &Settings, waits: bool) -> Result<u8, Failure> {
     let directory = &settings.runtime_dir.value;
     let failed = |error: io::Error| Failure::own(format!("{}: {}", directory.display(), plain(&error)));
@@ -91,7 +91,7 @@ pub fn drain(settings: &Settings, waits: bool) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// What is kept of homes' files.
+/// Returns the policy for the node's on-disk cache of homes' files.
 fn keeping(settings: &Settings) -> Policy {
     Policy {
         directory: settings.contents_directory.value.clone(),
@@ -99,7 +99,8 @@ fn keeping(settings: &Settings) -> Policy {
     }
 }
 
-/// Leads a login by ssh to a node daemon of this account's own. What it says before the link is in the bootstrap's lines.
+/// Bridges an ssh login to this account's node daemon. Until the link starts, status is reported in
+/// `afield-bootstrap` lines.
 pub fn bridge(settings: &Settings, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
     become_daemon(settings)?;
     match cross(settings, home, apart) {

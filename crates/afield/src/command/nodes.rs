@@ -1,4 +1,4 @@
-//! `afield nodes`.
+//! The `afield nodes` command.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::cli::Nodes;
 use crate::config::{ConfigError, Options, Settings, Target};
 use crate::failure::Failure;
 
-/// How long all nodes together may take to answer, if nobody says otherwise.
+/// Default total timeout for querying all nodes.
 const TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Lists the nodes that are named, or all that are known.
+/// Lists the named nodes, or all known nodes.
 pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     let mut settings = Settings::load(options)?;
     let places = places(&mut settings, &choice.nodes)?;
@@ -49,14 +49,14 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Where nodes are: those with these names, or all of the configuration and the file of trusted nodes.
+/// Resolves `names` to node locations. If `names` is empty, returns all configured and trusted nodes.
 pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, String)>, Failure> {
     let mut wanted = names.to_vec();
     if names.is_empty() {
         let trusted = TrustedNodes::load(&settings.trusted_nodes()).map_err(ConfigError::from)?;
         wanted.extend(settings.nodes.keys().cloned());
         wanted.extend(trusted.all().iter().map(|node| node.name.clone()));
-        // The node that jobs go to may have no name.
+        // The default node for jobs may be an address that has no named entry.
         wanted.push(settings.on.value.clone());
     }
     let mut places: Vec<(Place, String)> = Vec::new();
@@ -64,7 +64,7 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
         settings.on.value.clone_from(&name);
         match settings.target() {
             Ok(Target::Node(Place::Embedded)) | Ok(Target::Home) if names.is_empty() => {}
-            // It stands in the configuration, and nobody has said which key it has.
+            // Skip nodes that are configured but have no trusted key.
             Err(ConfigError::Untrusted { .. }) if names.is_empty() => {}
             Ok(Target::Home) => return Err(Failure::own("`home` is this machine, not a node")),
             Ok(target) => {
@@ -80,7 +80,8 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
     Ok(places)
 }
 
-/// CPUs of all nodes that can be reached and are not about to end. Without any it is this machine's, so that `make -j$(afield nodes --cpus)` works everywhere.
+/// Returns the total CPU count of the reachable nodes that are not draining. Falls back to this machine's
+/// count, so that `make -j$(afield nodes --cpus)` always works.
 fn cpus(states: &[NodeState]) -> u32 {
     let open = states.iter().filter_map(|state| state.load.as_ref().ok());
     let sum: u32 = open
@@ -93,7 +94,8 @@ fn cpus(states: &[NodeState]) -> u32 {
     }
 }
 
-/// CPUs that neither others nor this home's guests use. A guest counts as one CPU.
+/// Returns the number of a node's CPUs used neither by other processes nor by this home's guests. Each guest
+/// counts as one CPU.
 pub fn free_cpus(load: &Load) -> f64 {
     (f64::from(load.cpus) - load.busy - f64::from(load.guests)).max(0.0)
 }
@@ -103,7 +105,7 @@ pub fn relative_speed(load: &Load) -> f64 {
     load.speed / machine::speed()
 }
 
-/// In a word.
+/// Returns a short label for a node's state.
 pub fn state_of(state: &NodeState) -> &'static str {
     match &state.load {
         Err(_) => "unreachable",
@@ -143,7 +145,7 @@ fn object(state: &NodeState) -> serde_json::Value {
     })
 }
 
-/// Commands with their numbers: `cc1 ×3, make`.
+/// Formats the commands running on a node with their counts: `cc1 ×3, make`.
 pub fn used_for(state: &NodeState) -> String {
     let shown = |(name, count): &(String, u32)| {
         let name: String = name

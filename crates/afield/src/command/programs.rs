@@ -1,4 +1,4 @@
-//! `afield explain` without a process: what programs have used, by which `run --spread` chooses their place.
+//! `afield explain` without a pid: shows the recorded resource usage by which `run --spread` places programs.
 
 use afield_home::spread::{Known, Pins, known};
 use serde_json::json;
@@ -8,10 +8,10 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Most programs in the table; the JSON has all.
+/// Maximum number of programs in the table. JSON output lists all.
 const ROWS_MAX: usize = 40;
 
-/// Lists them.
+/// Lists the recorded resource usage of programs.
 pub fn programs(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let known = known(&settings.profiles());
     output(&match as_json {

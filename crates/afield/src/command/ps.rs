@@ -1,4 +1,4 @@
-//! `afield ps`.
+//! The `afield ps` command.
 
 use std::io::IsTerminal;
 
@@ -12,7 +12,7 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Lists the processes that are afield.
+/// Lists the processes that run on nodes.
 pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let processes = client::ps(&settings.runtime())?;
     let text = if as_json {
@@ -67,7 +67,7 @@ fn object(process: &Process) -> serde_json::Value {
     })
 }
 
-/// Lines, cut to the terminal's width if there is one.
+/// Formats the process table, truncating lines to the terminal width `columns` if given.
 fn table(processes: &[Process], columns: Option<usize>) -> String {
     let width = |heading: &str, text: fn(&Process) -> usize| {
         processes

@@ -1,4 +1,4 @@
-//! `afield queue`, and the waiting of `afield run --queue`.
+//! The `afield queue` command, and queueing for `afield run --queue`.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -14,7 +14,7 @@ use crate::cli::{Queue, QueueCommand};
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::Failure;
 
-/// Lists jobs that wait, or changes their order.
+/// Lists, reprioritizes or removes queued jobs.
 pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
     let (pid, change) = match choice.command {
         None => (0, Change::Show),
@@ -63,7 +63,7 @@ fn table(queued: &[Queued]) -> String {
     text
 }
 
-/// Waits until there is room for a command: where it is then to run.
+/// Waits in the queue until there is capacity for `command`, and returns where to run it.
 pub fn await_turn(
     command: &[OsString],
     priority: i32,
@@ -103,7 +103,8 @@ pub fn await_turn(
     }
 }
 
-/// What a waiting user sees: a line that changes on a terminal. Elsewhere a line, and another one for each new reason why nothing can begin.
+/// The status display of a queued job. On a terminal it is one line updated in place. Otherwise it is printed
+/// once, and again for each new reason why jobs cannot start.
 #[derive(Default)]
 struct Line {
     shown: bool,
@@ -124,7 +125,7 @@ impl Line {
             is_news |= self.trouble.as_ref() != Some(trouble);
             self.trouble = Some(trouble.clone());
         }
-        // It may be that nobody reads it.
+        // Status output is best-effort.
         let _ = if stderr.is_terminal() {
             write!(stderr, "\r{text}\x1b[K")
         } else if is_news {

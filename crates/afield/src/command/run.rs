@@ -1,4 +1,4 @@
-//! `afield run`.
+//! The `afield run` command.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -12,7 +12,8 @@ use crate::config::{Options, Settings, Source, Target};
 use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, OWN, plain};
 use crate::sys;
 
-/// Becomes the command, with its computing where the configuration says; with a priority for the `queue`, when and where there is room.
+/// Turns this process into `command`, running on the configured node. If `queue` holds a priority, first
+/// waits for free capacity and runs the command there.
 pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Options) -> Result<u8, Failure> {
     let settings = Settings::load(options)?;
     let agent_arguments = agent_arguments(options);
@@ -22,7 +23,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
     }
     if settings.spread.value {
         if let Some(priority) = queue {
-            // Room anywhere is enough: the command itself runs here.
+            // Capacity on any machine is enough, since the command itself runs at home.
             super::queue::await_turn(&command, priority, options)?;
         }
         return spread(&command, &settings, agent_arguments);
@@ -54,7 +55,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
         agent_arguments: Some(agent_arguments.clone()),
     };
     loop {
-        // Where a supervisor is not possible it begins on the node, as below another one.
+        // If no supervisor can be started, for example below another supervisor, retry and start on the node.
         match afield_home::run::run(&job) {
             Instead::Here(lost) => {
                 let words: Vec<&[u8]> = job.command.iter().map(|word| word.as_bytes()).collect();
@@ -92,20 +93,20 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
     }
 }
 
-/// Runs the command here, and programs that it executes where there is room.
+/// Runs `command` at home and places the programs that it executes on machines with free capacity.
 fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsString>) -> Result<u8, Failure> {
     let supervised = Spread {
         agent_arguments,
         ..supervised(settings.spread_nodes()?, settings)
     };
     match spread::run(supervised, || execute(command)) {
-        // Whoever sends this program's children to nodes sends the command's, too.
+        // The existing supervisor of this process also places the command's children.
         Err(SpreadError::Supervised) => Err(natively(command)),
         Err(error) => Err(Failure::own(error)),
     }
 }
 
-/// A job whose programs may go to these nodes.
+/// Returns the supervisor settings for a job whose programs may run on `nodes`.
 fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,
@@ -118,14 +119,14 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     }
 }
 
-/// Executes the command here; the exit code if that fails.
+/// Executes `command` locally. On failure, prints the error and returns the exit code.
 fn execute(command: &[OsString]) -> u8 {
     let failure = natively(command);
     let _ = writeln!(io::stderr(), "afield: {failure}");
     failure.code
 }
 
-/// With which an agent is started, beside its directory.
+/// Returns the arguments for starting an agent, except for its runtime directory.
 pub fn agent_arguments(options: &Options) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = vec!["agent".into(), "run".into()];
     if let Some(file) = &options.config {
@@ -134,7 +135,7 @@ pub fn agent_arguments(options: &Options) -> Vec<OsString> {
     arguments
 }
 
-/// Executes the command here, as env(1) does. Returns only if that fails.
+/// Executes `command` locally, like env(1). Returns only on failure.
 fn natively(command: &[OsString]) -> Failure {
     let error = sys::process::execute(command);
     let name = command.first().map(OsString::as_os_str).unwrap_or_default();

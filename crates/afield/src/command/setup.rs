@@ -1,4 +1,5 @@
-//! `afield setup`: what shells, man(1) and systemd should know of this program, made from the command line's definition.
+//! `afield setup`: installs a systemd unit, and shell completions and manual pages generated from the
+//! command-line definition.
 
 use std::path::{Path, PathBuf};
 
@@ -9,11 +10,11 @@ use super::output;
 use crate::cli::Cli;
 use crate::failure::{Failure, plain};
 
-/// Where files go.
+/// Installation directories.
 struct Places {
-    /// Completions and manual pages.
+    /// Base directory for completions and manual pages.
     share: PathBuf,
-    /// Units of users' systemd.
+    /// Directory for systemd user units.
     units: PathBuf,
 }
 
@@ -25,7 +26,7 @@ impl Places {
         }
     }
 
-    /// Where this user's programs look for them.
+    /// Returns the current user's default directories: `/usr/local` for root, otherwise the XDG directories.
     fn of_user() -> Result<Self, Failure> {
         if rustix::process::geteuid().is_root() {
             return Ok(Self::below(Path::new("/usr/local")));
@@ -48,7 +49,7 @@ impl Places {
     }
 }
 
-/// Writes them all.
+/// Installs the shell completions, manual pages and systemd unit.
 pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
     let places = match prefix {
         Some(prefix) => Places::below(&std::path::absolute(&prefix).unwrap_or(prefix)),
@@ -99,7 +100,7 @@ fn files(places: &Places) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
     Ok(files)
 }
 
-/// A manual page for a command and each of those below it.
+/// Renders the manual pages of `command` and, recursively, its visible subcommands.
 fn pages(
     command: &clap::Command,
     folder: &Path,
@@ -122,7 +123,7 @@ fn pages(
     Ok(())
 }
 
-/// The unit of a node that lends a machine while its user is logged in.
+/// Returns a systemd user unit that runs the node daemon while the user is logged in.
 fn unit(program: &Path) -> String {
     let program = program.display();
     format!(

@@ -1,4 +1,4 @@
-//! `afield syscalls`.
+//! The `afield syscalls` command.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use super::output;
 use crate::cli::Syscalls;
 use crate::failure::Failure;
 
-/// Prints the table, or some of its rows.
+/// Prints the system call table, or the selected rows.
 pub fn syscalls(choice: &Syscalls) -> Result<u8, Failure> {
     if choice.markdown {
         output(&syscalls::markdown())?;

@@ -1,4 +1,4 @@
-//! `afield trust`: which nodes this home trusts, and which homes this node admits.
+//! `afield trust`: manages the nodes that this home trusts and the homes that this node admits.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -15,7 +15,7 @@ use crate::config::Settings;
 use crate::config::way::Way;
 use crate::failure::{Failure, plain};
 
-/// Lists or changes it.
+/// Runs an `afield trust` subcommand.
 pub fn trust(settings: &Settings, choice: Trust) -> Result<u8, Failure> {
     match choice.command {
         TrustCommand::Add {
@@ -68,7 +68,7 @@ fn add(settings: &Settings, name: String, address: String, fingerprint: Option<&
     Ok(0)
 }
 
-/// The key that whoever listens at an address shows, if the user says that it is the right one.
+/// Fetches the key of the node at `address` and returns it if the user confirms it.
 fn ask(settings: &Settings, address: &str) -> Result<Fingerprint, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::own(

@@ -1,20 +1,21 @@
-//! Values from environment variables, and which of several sources one is taken from.
+//! Parsing of environment variables, and precedence between configuration sources.
 
 use std::path::{Path, PathBuf};
 
 use super::{ConfigError, Environment, GRACE_SECONDS_MAX, READERS_MAX, Setting, Source, file};
 
-/// The configuration file, if nobody names another.
+/// Returns the default path of the configuration file.
 pub(super) fn default_path(environment: Environment<'_>) -> PathBuf {
     folder(environment).join("config.toml")
 }
 
-/// `$XDG_CONFIG_HOME/afield`, or the same below `~/.config`.
+/// Returns the configuration directory: `$XDG_CONFIG_HOME/afield` or `~/.config/afield`.
 pub(super) fn folder(environment: Environment<'_>) -> PathBuf {
     folder_in(environment, "XDG_CONFIG_HOME", ".config", "/etc")
 }
 
-/// `afield` in the directory that a variable names, in this one of the home directory, or, if there is none, in the last.
+/// Returns the `afield` subdirectory of the path in `variable`, falling back to `of_home` below `$HOME`, and
+/// then to `without`.
 pub(super) fn folder_in(
     environment: Environment<'_>,
     variable: &str,
@@ -61,7 +62,7 @@ pub(super) fn text(environment: Environment<'_>, name: &'static str) -> Result<O
     }
 }
 
-/// A list with commas.
+/// Parses an environment variable as a comma-separated list.
 pub(super) fn names(
     environment: Environment<'_>,
     name: &'static str,
@@ -94,7 +95,7 @@ pub(super) fn number(environment: Environment<'_>, name: &'static str) -> Result
         .transpose()
 }
 
-/// The file's values have been checked where they were read.
+/// Validates a grace period from the environment. Values from the file are validated during parsing.
 pub(super) fn grace(setting: Setting<u64>) -> Result<Setting<u64>, ConfigError> {
     match setting.source {
         Source::Environment(name) if !(1..=GRACE_SECONDS_MAX).contains(&setting.value) => {

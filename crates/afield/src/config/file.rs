@@ -1,4 +1,4 @@
-//! The configuration file. Everything in it is known or an error that names the line.
+//! Parser for the configuration file. Any unknown key or invalid value is an error that names its line.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use super::way::{IDLE_SECONDS, Way};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
 
-/// Most nodes that a command gives.
+/// Maximum number of node instances that one launch command may provide.
 const COUNT_MAX: u64 = 4096;
 
 /// An optional value with its position in the file.
@@ -87,7 +87,7 @@ struct Node {
 /// The position of a wrong key or value, and what is wrong with it.
 type Invalid = (Range<usize>, String);
 
-/// Reads the text of the file at `path`, which is only for messages.
+/// Parses the configuration in `text`. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
     let located = |(span, message): Invalid| ConfigError::File {
         path: path.to_owned(),
@@ -221,11 +221,11 @@ impl Node {
     }
 }
 
-/// What is logged by a daemon with this setting, or why the setting is wrong.
+/// Parses a daemon log filter, returning an error message if it is invalid.
 pub fn log_filter(text: &str) -> Result<Targets, String> {
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
     let is_level = |word: &&str| word.is_empty() || word.parse::<LevelFilter>().is_ok();
-    // Otherwise any word would be the name of a module.
+    // Without this check, any unknown word would be accepted as a module name.
     let mut words = parts
         .iter()
         .filter(|part| !part.contains('=') && !part.starts_with("afield"));
@@ -239,17 +239,17 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
         .map_err(|error: tracing_subscriber::filter::ParseError| format!("`{text}` is not a filter: {error}"))
 }
 
-/// Why a grace time is wrong.
+/// Returns the error message for an out-of-range grace period.
 pub fn grace_message(seconds: u64) -> String {
     format!("{seconds} seconds is out of range (1 to {GRACE_SECONDS_MAX})")
 }
 
-/// Why a count of threads is wrong.
+/// Returns the error message for an out-of-range number of reader threads.
 pub fn readers_message(value: u64) -> String {
     format!("{value} is not between 1 and {READERS_MAX}")
 }
 
-/// A key as it has to be written.
+/// Formats a TOML key, quoting it if necessary.
 pub fn key_text(key: &str) -> String {
     let bare = !key.is_empty()
         && key

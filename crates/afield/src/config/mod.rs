@@ -1,6 +1,7 @@
-//! The configuration: options win over environment variables, those over the file, and that over defaults.
+//! Configuration. In order of precedence, values come from options, environment variables, the file, and
+//! defaults.
 //!
-//! Every value remembers where it came from, for `afield config show`.
+//! Every value records its source, for `afield config show`.
 
 mod environment;
 mod file;
@@ -22,97 +23,98 @@ use thiserror::Error;
 use tracing_subscriber::filter::Targets;
 use way::Way;
 
-/// Names of places that no node may have.
+/// Built-in target names that cannot be used as node names.
 pub const RESERVED_NAMES: [&str; 2] = ["embedded", "home"];
 
-/// Most threads per link.
+/// Maximum number of reader threads per link.
 pub const READERS_MAX: u64 = 64;
 
-/// For how long a session waits for a lost connection, if nobody says so: a laptop may be closed over lunch.
+/// Default time that a session waits for a reconnection, long enough for a laptop closed over lunch.
 const GRACE_SECONDS_DEFAULT: u64 = 3600;
 
-/// Whether nodes keep what they know of files, if nobody says so.
+/// Whether nodes cache home's files and their metadata by default.
 const CACHE_DEFAULT: bool = true;
 
-/// Answers for one program: a compiler with its headers has some hundreds of questions.
+/// Default limit on prefetched file replies per program. A compiler makes a few hundred requests for its
+/// headers.
 const AHEAD_ANSWERS_MAX_DEFAULT: u64 = 1024;
 
-/// Bytes of those.
+/// Default limit on the total size of prefetched file replies per program.
 const AHEAD_BYTES_MAX_DEFAULT: u64 = 1 << 20;
 
-/// Longest time that a session waits for a lost connection.
+/// Maximum configurable time that a session waits for a reconnection.
 pub const GRACE_SECONDS_MAX: u64 = 86_400;
 
-/// What a node keeps of homes' files if nobody says otherwise.
+/// Default size limit of a node's on-disk cache of homes' files.
 const CONTENTS_BYTES: u64 = 4 << 30;
 
-/// Why the configuration cannot be used.
+/// An error in loading or applying the configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The file is there but cannot be read.
+    /// The configuration file cannot be read.
     #[error("{}: {}", path.display(), crate::failure::plain(source))]
     Unreadable {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Something in the file is wrong.
+    /// The configuration file is invalid.
     #[error("{}:{line}: {message}", path.display())]
     File {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Line, from 1.
+        /// Line number, starting at 1.
         line: usize,
-        /// What is wrong, and what would be right.
+        /// Description of the error and of what was expected.
         message: String,
     },
-    /// An environment variable or option has a value that it cannot have.
+    /// An environment variable or option has an invalid value.
     #[error("{name}: {message}")]
     Value {
-        /// The variable or option.
+        /// Name of the variable or option.
         name: &'static str,
-        /// What is wrong, and what would be right.
+        /// Description of the error and of what was expected.
         message: String,
     },
-    /// A node that is not known.
+    /// The node name is unknown.
     #[error("unknown node `{name}`: known nodes are {known}; or give HOST:PORT")]
     UnknownNode {
-        /// What the user gave.
+        /// The node name that the user gave.
         name: String,
-        /// What would have done.
+        /// Comma-separated list of the valid node names.
         known: String,
     },
-    /// It could be a node's address, and is none.
+    /// The node name looks like an address but is malformed.
     #[error(
         "`{0}` is not a node: write HOST:PORT, ssh://[USER@]HOST[:PORT], or a name (see `afield trust list`)"
     )]
     Address(String),
-    /// It is written as ssh(1) takes it.
+    /// The node is written as `USER@HOST`, without the `ssh://` prefix.
     #[error("`{0}` is not a node's name: for a login by ssh write ssh://{0}")]
     Login(String),
-    /// Nobody has said which key a node has to have.
+    /// No trusted key is recorded for the node.
     #[error(
         "node {name} is not trusted yet: `afield trust add NAME {address} --ask` shows its key and asks you, or give the \
          fingerprint that `afield node` prints there"
     )]
     Untrusted {
-        /// What the user gave.
+        /// The node name that the user gave.
         name: String,
-        /// `HOST:PORT`.
+        /// The node's address, as `HOST:PORT`.
         address: String,
     },
-    /// The file of trusted nodes.
+    /// The trusted nodes file cannot be loaded.
     #[error(transparent)]
     Trust(#[from] FileError),
 }
 
-/// Where a value came from.
+/// The origin of a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// Nobody said anything.
+    /// The built-in default.
     Default,
-    /// The file, in this line.
+    /// The configuration file, at this line number.
     File(usize),
     /// An environment variable.
     Environment(&'static str),
@@ -120,16 +122,16 @@ pub enum Source {
     Option(&'static str),
 }
 
-/// A value with its source.
+/// A configuration value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting<T> {
-    /// The value that holds.
+    /// The effective value.
     pub value: T,
-    /// Why it does.
+    /// The origin of the value.
     pub source: Source,
 }
 
-/// What the command line says.
+/// Configuration overrides from the command line.
 #[derive(Debug, Default, Clone)]
 pub struct Options {
     pub config: Option<PathBuf>,
@@ -146,63 +148,63 @@ pub struct Options {
 /// The effective configuration.
 #[derive(Debug)]
 pub struct Settings {
-    /// The file, and whether it exists.
+    /// Path of the configuration file, and whether it exists.
     pub file: (PathBuf, bool),
     /// The node that jobs run on.
     pub on: Setting<String>,
-    /// The command runs here, and programs that it executes go to nodes.
+    /// Whether to run the command at home and distribute the programs that it executes over nodes.
     pub spread: Setting<bool>,
     /// Whether to hide a node's extra CPU features from jobs.
     pub portable: Setting<bool>,
-    /// Names of programs that stay here then.
+    /// Names of programs that always stay at home with `--spread`.
     pub stay: Setting<Vec<String>>,
-    /// Names of programs that go to a node whenever one has room.
+    /// Names of programs that `--spread` sends to a node whenever one has capacity.
     pub go: Setting<Vec<String>>,
-    /// Name calls that are not possible afield.
+    /// Whether to report system calls that are unsupported on a node.
     pub verbose: Setting<bool>,
-    /// What daemons log.
+    /// The daemons' log filter.
     pub log: Setting<String>,
-    /// Where agent and jobs meet.
+    /// The directory with the sockets through which jobs reach the agent.
     pub runtime_dir: Setting<PathBuf>,
-    /// The agent ends after so long without a job.
+    /// Seconds without a job after which the agent exits.
     pub idle_seconds_max: Setting<u64>,
-    /// Threads per link at home.
+    /// Number of reader threads per link at home.
     pub readers: Setting<u64>,
     /// How long a session waits for a lost connection to be replaced.
     pub grace_seconds: Setting<u64>,
-    /// Nodes keep what they know of home's files until they are told that it has changed.
+    /// Whether nodes cache home's files and their metadata until home invalidates them.
     pub cache: Setting<bool>,
-    /// Most answers that a node gets for one program before it asks.
+    /// Maximum number of file replies prefetched to a node for one program.
     pub ahead_answers_max: Setting<u64>,
-    /// Most bytes of them.
+    /// Maximum total size of the file replies prefetched for one program.
     pub ahead_bytes_max: Setting<u64>,
-    /// The file in which is kept what programs ask of files.
+    /// Path of the file that records programs' file accesses, for prefetching.
     pub asked: Setting<PathBuf>,
-    /// Most bytes that a node keeps of homes' files.
+    /// Maximum size in bytes of a node's on-disk cache of homes' files.
     pub contents_bytes_max: Setting<u64>,
-    /// Where it keeps them.
+    /// Directory of a node's on-disk cache of homes' files.
     pub contents_directory: Setting<PathBuf>,
-    /// What leads to nodes, by name.
+    /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<Way>>,
-    /// Where keys are, and who is trusted.
+    /// The directory that holds the key and the trust lists.
     folder: PathBuf,
-    /// The directory for what must outlast a start of the machine.
+    /// The directory for state that must survive a reboot.
     pub state: PathBuf,
 }
 
-/// Where a job goes.
+/// The location at which a job runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// Nowhere: it runs natively.
+    /// Run natively at home.
     Home,
-    /// To a node.
+    /// Run on this node.
     Node(Place),
-    /// To any of so many nodes, of which this is the first.
+    /// Run on any of several node instances, given as the first instance and their count.
     Any(Place, u32),
 }
 
 impl Target {
-    /// All nodes that this is, by the name that the user gave.
+    /// Expands the target into its nodes, each with a name derived from the user-supplied `name`.
     pub fn places(self, name: &str) -> Vec<(Place, String)> {
         match self {
             Self::Home => Vec::new(),
@@ -214,11 +216,11 @@ impl Target {
     }
 }
 
-/// Looks environment variables up.
+/// A function that looks up environment variables.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 impl Settings {
-    /// The configuration of this process.
+    /// Loads the configuration from `options`, the environment and the configuration file.
     pub fn load(options: &Options) -> Result<Self, ConfigError> {
         Self::resolve(options, &|name| std::env::var_os(name))
     }
@@ -232,7 +234,7 @@ impl Settings {
         };
         let source = match std::fs::read_to_string(&path) {
             Ok(text) => Some(text),
-            // A directory on the way that is none is as good as a missing file.
+            // Treat ENOTDIR like a missing file.
             Err(error)
                 if !asked_for
                     && matches!(
@@ -385,12 +387,12 @@ impl Settings {
         })
     }
 
-    /// Where a job goes.
+    /// Resolves the `on` setting to the location at which jobs run.
     pub fn target(&self) -> Result<Target, ConfigError> {
         self.target_of(&self.on.value)
     }
 
-    /// Programs whose place the user has chosen.
+    /// Returns the programs that the user has pinned to home or to nodes.
     pub fn pins(&self) -> Pins {
         Pins {
             stay: self.stay.value.clone(),
@@ -398,12 +400,12 @@ impl Settings {
         }
     }
 
-    /// The file in which it is kept what programs use.
+    /// Returns the path of the file that records programs' resource usage.
     pub fn profiles(&self) -> PathBuf {
         self.asked.value.with_file_name("programs")
     }
 
-    /// Where the programs of a job that is spread may go: the nodes that an option names, or all that are known.
+    /// Returns the nodes available to a `--spread` job: those named by `--on`, or else all known nodes.
     pub fn spread_nodes(&self) -> Result<Vec<(Place, String)>, ConfigError> {
         let mut nodes: Vec<(Place, String)> = Vec::new();
         let mut add = |name: &str, target: Target| {
@@ -423,7 +425,7 @@ impl Settings {
         let trusted = trusted.all().iter().map(|node| node.name.as_str());
         for name in self.nodes.keys().map(String::as_str).chain(trusted) {
             match self.target_of(name) {
-                // It stands in the configuration, and nobody has said which key it has.
+                // Skip nodes that are configured but have no trusted key.
                 Err(ConfigError::Untrusted { .. }) => {}
                 target => add(name, target?),
             }
@@ -450,7 +452,7 @@ impl Settings {
             _ => None,
         };
         let by_name = trusted.named(name);
-        // A name's own key; its address is the configuration's, if that has one.
+        // Use the key trusted under this name, but prefer the address in the configuration.
         let address = match (configured, by_name) {
             (Some(address), _) => Some(address),
             (None, Some(node)) => Some(node.address.as_str()),
@@ -486,7 +488,8 @@ impl Settings {
         })
     }
 
-    /// A configured node that ssh or a command leads to, by its name, or a command's by name and number: `NAME.2`.
+    /// Resolves a configured node that is reached by ssh or by a launch command. `NAME.2` selects one
+    /// instance of a launch command.
     fn by_login(&self, name: &str) -> Option<Target> {
         if let Some(Setting { value: way, .. }) = self.nodes.get(name) {
             let place = way.place(1)?;
@@ -502,27 +505,27 @@ impl Settings {
         Some(Target::Node(way.place(instance).filter(|_| is_one)?))
     }
 
-    /// The file with this machine's key.
+    /// Returns the path of this machine's key file.
     pub fn key(&self) -> PathBuf {
         self.folder.join("key")
     }
 
-    /// The file with the nodes that this home trusts.
+    /// Returns the path of the list of nodes that this home trusts.
     pub fn trusted_nodes(&self) -> PathBuf {
         self.folder.join("trusted_nodes")
     }
 
-    /// The file with the homes that this node admits.
+    /// Returns the path of the list of homes that this node admits.
     pub fn authorized_homes(&self) -> PathBuf {
         self.folder.join("authorized_homes")
     }
 
-    /// What daemons log.
+    /// Returns the daemons' parsed log filter.
     pub fn log_filter(&self) -> Result<Targets, String> {
         file::log_filter(&self.log.value)
     }
 
-    /// The runtime directory.
+    /// Returns the runtime directory.
     pub fn runtime(&self) -> RuntimeDir {
         match self.runtime_dir.source {
             Source::Default => RuntimeDir::from_environment(),
@@ -532,7 +535,7 @@ impl Settings {
 }
 
 impl fmt::Display for Settings {
-    /// As a configuration file that says the same, with a remark on each value's source.
+    /// Formats the settings as an equivalent configuration file, with each value's source in a comment.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (path, exists) = &self.file;
         let state = if *exists { "" } else { " (not found)" };

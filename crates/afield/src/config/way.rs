@@ -4,27 +4,28 @@ use std::fmt;
 
 use afield_home::place::{Place, Shell, is_ssh};
 
-/// A node that a command gives goes after so long without a job, if nobody says otherwise.
+/// Default idle time after which a node started by a launch command is released.
 pub const IDLE_SECONDS: u32 = 60;
 
-/// What leads to a node.
+/// The method of reaching a configured node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Way {
-    /// `HOST:PORT`, or `ssh://[USER@]HOST[:PORT]`.
+    /// A network address: `HOST:PORT` or `ssh://[USER@]HOST[:PORT]`.
     Address(String),
-    /// A command whose standard streams are those of a shell there.
+    /// A launch command whose standard streams connect to a shell on the node.
     Command {
         /// The program and its arguments.
         words: Vec<String>,
-        /// It gives so many nodes.
+        /// Number of node instances that the command provides.
         count: u32,
-        /// Each goes after so long without a job.
+        /// Seconds without a job after which an instance is released.
         idle_seconds: u32,
     },
 }
 
 impl Way {
-    /// The place, if no key has to be known for it; of a command's nodes the one with this number, from 1.
+    /// Returns the node's location, or `None` for a TCP address, which also needs a trusted key. `instance`
+    /// selects among a launch command's nodes, starting at 1.
     pub fn place(&self, instance: u32) -> Option<Place> {
         match self {
             Self::Address(url) if is_ssh(url) => Some(Place::Ssh(url.clone())),
@@ -39,7 +40,7 @@ impl Way {
         }
     }
 
-    /// How many nodes it leads to.
+    /// Returns the number of node instances that this entry provides.
     pub fn count(&self) -> u32 {
         match self {
             Self::Address(_) => 1,
@@ -47,7 +48,7 @@ impl Way {
         }
     }
 
-    /// Keys and values, as the configuration file has them.
+    /// Returns this entry's keys and values in configuration file syntax.
     pub fn lines(&self) -> Vec<(&'static str, String)> {
         match self {
             Self::Address(address) => vec![("address", toml::Value::from(address.as_str()).to_string())],

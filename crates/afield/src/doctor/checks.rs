@@ -1,4 +1,5 @@
-//! The checks themselves. Each probe runs in a child process of its own and may do there what it likes.
+//! The checks of `afield doctor`. Each probe runs in its own child process, so it may change process state
+//! freely.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -21,14 +22,15 @@ use crate::config::Settings;
 use crate::failure::plain;
 use crate::sys::{fuse, namespaces, notify, process, trace};
 
-/// Features that others need: their failures begin with its name and a colon.
+/// Names of features that other checks depend on. A failure caused by such a feature starts with its name and
+/// a colon.
 pub const USER_NAMESPACE: &str = "user namespace";
 pub const FUSE_DEVICE: &str = "/dev/fuse";
 
-/// Open files that a busy agent or node wants.
+/// Minimum hard `RLIMIT_NOFILE` for a busy agent or node.
 const OPEN_FILES_MIN: u64 = 4096;
 
-/// Where the probes mount things, in a mount namespace of their own. It exists everywhere.
+/// Mount point that probes use in their private mount namespace. It exists on every system.
 const MOUNT_POINT: &std::ffi::CStr = c"/tmp";
 
 type Verdict = Result<String, String>;
@@ -210,7 +212,7 @@ fn check(role: Role, name: &'static str, probe: impl FnOnce() -> Verdict + 'stat
     }
 }
 
-/// What nodes may keep of home's files.
+/// Reports on which mounts fanotify can detect changes, which determines what nodes may cache.
 fn changes() -> Verdict {
     let unwatched = mounts::unwatched().map_err(failed("fanotify_init"))?;
     let named: Vec<String> = unwatched
@@ -223,7 +225,7 @@ fn changes() -> Verdict {
     })
 }
 
-/// A check of system calls that a node makes.
+/// Creates a required check of system calls that a node makes.
 fn calls(name: &'static str, probe: impl FnOnce() -> Verdict + 'static, remedy: &str) -> Check {
     Check {
         causes: &[Prevents::Calls],
@@ -231,7 +233,7 @@ fn calls(name: &'static str, probe: impl FnOnce() -> Verdict + 'static, remedy: 
     }
 }
 
-/// Names what failed.
+/// Returns a closure that formats an I/O error with `what` as its prefix.
 fn failed(what: &str) -> impl Fn(io::Error) -> String {
     move |error| format!("{what}: {}", plain(&error))
 }
@@ -265,7 +267,7 @@ fn admitted_homes(path: &Path) -> Verdict {
 }
 
 fn runtime_directory(runtime: &RuntimeDir) -> Verdict {
-    // Made if it can be, as the agent would; an empty one that was not there before is not left behind.
+    // Create the directory as the agent would, and remove it again if it did not exist before.
     let existed = runtime.path().exists();
     runtime.prepare().map_err(|error| error.to_string())?;
     if !existed {
@@ -312,7 +314,8 @@ fn open_files() -> Verdict {
     }
 }
 
-/// Runs `probe` in a child, the first process of a namespace that has been unshared for children; its text comes back.
+/// Runs `probe` in a child and returns its result. The child is the first process in any pid or time
+/// namespace that the caller has unshared.
 fn in_first_process(probe: impl FnOnce() -> Verdict) -> Verdict {
     let (mut reader, mut writer) = io::pipe().map_err(failed("pipe"))?;
     let child = process::fork().map_err(failed("fork"))?;
@@ -381,7 +384,7 @@ fn notification(with_descriptor: bool) -> Verdict {
         }
         let answer = process::parent();
         let is_right = if with_descriptor {
-            // The injected descriptor is this process's own /dev/null.
+            // Check that the injected descriptor refers to /dev/null.
             let links = |path: &str| fs::metadata(path).ok().map(|metadata| metadata.rdev());
             answer > i64::from(number) && links(&format!("/proc/self/fd/{answer}")) == links("/dev/null")
         } else {
@@ -417,7 +420,8 @@ fn filter() -> Verdict {
         limit_files: false,
         notify_ipc: false,
     });
-    // In a child, whose calls have nobody to answer them: it must make allowed ones only.
+    // Install the filter in a child. No supervisor answers its notifications, so it must make only allowed
+    // calls.
     in_first_process(|| {
         notify::install(&program).map_err(failed("seccomp"))?;
         Ok(format!("{} instructions", program.len()))
@@ -501,7 +505,8 @@ fn proc_mount() -> Verdict {
     })
 }
 
-/// Containers' default seccomp profiles allow the namespace and deny this call.
+/// Checks `sethostname` in a new UTS namespace. Default container seccomp profiles allow the namespace but
+/// deny this call.
 fn host_name() -> Verdict {
     namespaces::enter(libc::CLONE_NEWUTS)?;
     rustix::system::sethostname(b"afield").map_err(|errno| failed("sethostname")(errno.into()))?;

@@ -1,4 +1,5 @@
-//! `afield doctor`: tries every kernel feature that afield needs, as home and as node, in a child process each.
+//! `afield doctor`: probes every kernel feature that afield needs as home and as node, each in its own child
+//! process.
 
 mod checks;
 
@@ -12,33 +13,33 @@ use crate::config::Settings;
 use crate::sys::process::in_child;
 pub use checks::FUSE_DEVICE;
 
-/// A check that takes longer has failed.
+/// Timeout after which a check counts as failed.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Whose feature it is.
+/// The machine role that needs a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Home,
     Node,
 }
 
-/// What it means if it is missing.
+/// Whether a feature is required or optional.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// This role is not possible.
+    /// The machine cannot take the role without this feature.
     Required,
-    /// It is slower, or less convenient.
+    /// afield is slower or less convenient without this feature.
     Optional,
 }
 
-/// A feature and how to try it.
+/// A system feature and the probe that tests it.
 pub struct Check {
     role: Role,
     need: Need,
     name: &'static str,
-    /// Says what it found, or what is missing.
+    /// Tests the feature, returning details on success and the reason on failure.
     probe: Box<dyn FnOnce() -> Result<String, String>>,
-    /// The kinds of obstacle that can make it fail, the most specific first.
+    /// The kinds of obstacle that can make the probe fail, most specific first.
     causes: &'static [Prevents],
     /// The remedy to show if none of `causes` is present.
     remedy: String,
@@ -53,7 +54,7 @@ fn advice_for(causes: &[Prevents], obstacles: &[Obstacle]) -> Option<String> {
     })
 }
 
-/// A feature and what was found.
+/// The result of one check.
 #[derive(Debug)]
 struct Finding {
     role: Role,
@@ -63,14 +64,14 @@ struct Finding {
     remedy: String,
 }
 
-/// What `afield doctor` has to say.
+/// The results of all `afield doctor` checks.
 #[derive(Debug)]
 pub struct Report {
     kernel: String,
     findings: Vec<Finding>,
 }
 
-/// Tries everything. Must be called while the process has one thread.
+/// Runs all checks. The calling process must be single-threaded.
 pub fn examine(settings: &Settings) -> Report {
     let uname = rustix::system::uname();
     let obstacles = obstacles::find();
@@ -91,7 +92,7 @@ pub fn examine(settings: &Settings) -> Report {
 }
 
 impl Report {
-    /// Nothing that is required is missing.
+    /// Returns whether all required features are present.
     pub fn is_healthy(&self) -> bool {
         self.missing(Role::Home) + self.missing(Role::Node) == 0
     }
@@ -103,7 +104,7 @@ impl Report {
             .count()
     }
 
-    /// The report for programs.
+    /// Formats the report as JSON.
     pub fn json(&self) -> String {
         let checks: Vec<_> = self
             .findings

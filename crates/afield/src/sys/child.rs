@@ -1,4 +1,4 @@
-//! Children and futexes for the benchmarks' work.
+//! Fork and futex wrappers for the benchmark workloads.
 
 use std::io;
 use std::sync::atomic::AtomicU32;
@@ -10,22 +10,22 @@ use super::{check, process};
 pub struct Child(i32);
 
 impl Child {
-    /// Waits for its end.
+    /// Waits for the child to exit and reaps it.
     pub fn reap(self) -> io::Result<()> {
         process::wait(self.0).map(drop)
     }
 
-    /// Ends it.
+    /// Kills the child and reaps it.
     pub fn kill_and_reap(self) {
         process::kill(self.0);
-        // It is ours and has been killed.
+        // This is our own child and was just killed, so the result is of no interest.
         let _ = process::wait(self.0);
     }
 }
 
-/// Runs `body` in a forked child, which then exits. The calling process must have one thread.
+/// Runs `body` in a forked child, which then exits. The calling process must be single-threaded.
 pub fn fork_child(body: impl FnOnce()) -> io::Result<Child> {
-    // SAFETY: the work that is benchmarked has one thread where it forks.
+    // SAFETY: the benchmark workloads are single-threaded when they fork.
     match unsafe { process::fork_alone() }? {
         None => {
             body();
@@ -35,10 +35,10 @@ pub fn fork_child(body: impl FnOnce()) -> io::Result<Child> {
     }
 }
 
-/// Waits while the word has this value.
+/// Blocks on the futex `word` if it equals `value`. May return spuriously.
 pub fn futex_wait(word: &AtomicU32, value: u32) {
-    // Spurious returns are the caller's to see.
-    // SAFETY: the word is alive during the call, and there is no time-out.
+    // The caller handles spurious wakeups.
+    // SAFETY: `word` outlives the call, and the timeout pointer is null.
     unsafe {
         libc::syscall(
             libc::SYS_futex,
@@ -50,9 +50,9 @@ pub fn futex_wait(word: &AtomicU32, value: u32) {
     };
 }
 
-/// Wakes one that waits on the word.
+/// Wakes one thread waiting on the futex `word`.
 pub fn futex_wake(word: &AtomicU32) {
-    // SAFETY: the word is alive during the call.
+    // SAFETY: `word` outlives the call.
     let result = unsafe {
         libc::syscall(
             libc::SYS_futex,

@@ -6,9 +6,9 @@ use std::panic::catch_unwind;
 use crate::command;
 use crate::failure::OWN;
 
-/// Called by the C library. The arguments are taken from where Rust's library keeps them, which glibc tells it before
-/// `main`. A panic ends here; it has been reported by then.
-// SAFETY: the one symbol `main` of the program, with the type that the C library calls.
+/// The entry point called by the C library. Arguments are read through `std::env`, which glibc initializes
+/// before `main`. Panics are caught here, after the panic hook has reported them.
+// SAFETY: this is the program's only `main` symbol, and it has the signature that the C library expects.
 #[unsafe(no_mangle)]
 extern "C" fn main(_count: c_int, _arguments: *const *const c_char) -> c_int {
     catch_unwind(command::main).unwrap_or(OWN).into()

@@ -1,4 +1,4 @@
-//! The file door's kernel features.
+//! A minimal FUSE server with which `afield doctor` probes kernel support.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -13,7 +13,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{check, namespaces};
 
-/// Mounts a FUSE file system at `target`, whose root belongs to this namespace's root.
+/// Mounts a FUSE file system at `target`, owned by the root user of this user namespace.
 pub fn mount(device: &File, target: &std::ffi::CStr) -> io::Result<()> {
     let data = format!(
         "fd={},rootmode=40000,user_id=0,group_id=0,allow_other",
@@ -24,14 +24,15 @@ pub fn mount(device: &File, target: &std::ffi::CStr) -> io::Result<()> {
     namespaces::mount(c"afield-doctor", target, c"fuse", flags, &data)
 }
 
-/// Serves the root directory, `size` bytes large, for a while: one request if one comes within 100 ms.
+/// Serves at most one FUSE request, waiting up to 100 ms for it. The root directory is reported as `size`
+/// bytes long.
 pub fn serve_once(device: &mut File, size: u64) -> io::Result<()> {
     let mut poll = libc::pollfd {
         fd: device.as_raw_fd(),
         events: libc::POLLIN,
         revents: 0,
     };
-    // SAFETY: one pollfd, alive during the call.
+    // SAFETY: the pointer refers to one `pollfd` that outlives the call.
     if check(unsafe { libc::poll(&mut poll, 1, 100) })? == 0 {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Everything unsafe of the command: its entry point, and calls that no library wraps.
+//! All unsafe code of this crate: the entry point, and system calls without a safe library wrapper.
 
 pub mod child;
 #[cfg(not(test))]
@@ -11,7 +11,7 @@ pub mod trace;
 
 use std::io;
 
-/// Turns the kernel's convention (-1 and errno, through the C library) into a result.
+/// Converts a libc return value (-1 with `errno` on failure) into a `Result`.
 pub(crate) fn check(result: impl Into<i64>) -> io::Result<i64> {
     match result.into() {
         -1 => Err(io::Error::last_os_error()),

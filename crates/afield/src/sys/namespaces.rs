@@ -1,4 +1,4 @@
-//! Namespaces and mounts, as the checks try them.
+//! Namespace and mount wrappers for the `afield doctor` probes.
 
 use std::ffi::CStr;
 use std::fs;
@@ -7,15 +7,15 @@ use std::io;
 use super::check;
 use crate::failure::plain;
 
-/// Leaves namespaces of the given `CLONE_NEW*` kinds for fresh ones.
+/// Unshares the namespaces selected by the `CLONE_NEW*` bits in `flags`.
 pub fn unshare(flags: i32) -> io::Result<()> {
-    // SAFETY: integers only.
+    // SAFETY: the call takes only integer arguments.
     check(unsafe { libc::unshare(flags) }).map(drop)
 }
 
 /// Enters a fresh user namespace in which the caller is root, and fresh namespaces of the kinds in `flags`.
 pub fn enter(flags: i32) -> Result<(), String> {
-    // SAFETY: no arguments.
+    // SAFETY: these calls take no arguments.
     let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
     let failed = |step: &str, error: io::Error| format!("user namespace: {step}: {}", plain(&error));
     unshare(libc::CLONE_NEWUSER).map_err(|error| failed("unshare", error))?;
@@ -26,14 +26,14 @@ pub fn enter(flags: i32) -> Result<(), String> {
     unshare(flags).map_err(|error| plain(&error))
 }
 
-/// Keeps mounts to this mount namespace.
+/// Stops mounts from propagating out of this mount namespace.
 pub fn make_mounts_private() -> io::Result<()> {
     mount(c"none", c"/", c"", libc::MS_REC | libc::MS_PRIVATE, c"")
 }
 
-/// mount(2).
+/// Calls mount(2).
 pub fn mount(source: &CStr, target: &CStr, kind: &CStr, flags: u64, data: &CStr) -> io::Result<()> {
-    // SAFETY: all are NUL-terminated strings that live across the call.
+    // SAFETY: all pointers refer to NUL-terminated strings that outlive the call.
     let result = unsafe {
         libc::mount(
             source.as_ptr(),

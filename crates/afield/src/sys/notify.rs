@@ -1,4 +1,4 @@
-//! The notify door's kernel features: seccomp user notifications.
+//! Seccomp user notification wrappers, used to probe the kernel features that the syscall supervisor needs.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -13,7 +13,7 @@ const IOCTL_ADD_DESCRIPTOR: libc::c_ulong = 0x4018_2103;
 const FLAG_WAIT_KILLABLE_RECV: libc::c_ulong = 1 << 5;
 const ADD_AND_SEND: u32 = 1 << 1;
 
-/// `struct seccomp_notif`, as far as it matters.
+/// `struct seccomp_notif`, with all fields after `id` left opaque.
 #[derive(Default)]
 #[repr(C)]
 struct Notification {
@@ -40,13 +40,13 @@ struct AddDescriptor {
     target_flags: u32,
 }
 
-/// Installs a filter on this process, without privilege, and returns its listener.
+/// Sets `no_new_privs`, installs a seccomp filter on this process, and returns its listener descriptor.
 pub fn install(filter: &[SockFilter]) -> io::Result<RawFd> {
     let program = libc::sock_fprog {
         len: u16::try_from(filter.len()).map_err(|_| io::ErrorKind::InvalidInput)?,
         filter: filter.as_ptr().cast_mut(),
     };
-    // SAFETY: integers only.
+    // SAFETY: the call takes only integer arguments.
     check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) })?;
     // SAFETY: the program points to `len` instructions, which the kernel only reads.
     let listener = check(unsafe {
@@ -60,7 +60,7 @@ pub fn install(filter: &[SockFilter]) -> io::Result<RawFd> {
     Ok(listener as RawFd)
 }
 
-/// A filter by which one call comes out.
+/// Builds a seccomp filter that notifies on system call `number` and allows all others.
 pub fn filter_for(number: u32) -> [SockFilter; 4] {
     let instruction = |code: u32, jt, jf, k| SockFilter {
         code: code as u16,
@@ -76,24 +76,24 @@ pub fn filter_for(number: u32) -> [SockFilter; 4] {
     ]
 }
 
-/// Takes descriptor `number` of another process.
+/// Duplicates descriptor `number` of another process with `pidfd_getfd`.
 pub fn take_descriptor(pidfd: &OwnedFd, number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: integers only.
+    // SAFETY: the call takes only integer arguments.
     let taken = check(unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), number, 0) })?;
-    // SAFETY: the kernel has just made this descriptor for us.
+    // SAFETY: the kernel just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(taken as RawFd) })
 }
 
-/// Receives the next notification.
+/// Receives the next seccomp notification and returns its id.
 pub fn receive(listener: &OwnedFd) -> io::Result<u64> {
     let mut notification = Notification::default();
-    // SAFETY: a structure of the kernel's size, zeroed as it demands.
+    // SAFETY: the structure has the size that the kernel expects and is zeroed, as required.
     check(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_RECV, &raw mut notification) })?;
     let _ = notification.rest;
     Ok(notification.id)
 }
 
-/// Answers a notification with a value.
+/// Replies to a seccomp notification with the return value `value`.
 pub fn answer(listener: &OwnedFd, id: u64, value: i64) -> io::Result<()> {
     let response = Response {
         id,
@@ -101,11 +101,12 @@ pub fn answer(listener: &OwnedFd, id: u64, value: i64) -> io::Result<()> {
         error: 0,
         flags: 0,
     };
-    // SAFETY: a structure of the kernel's size, alive during the call.
+    // SAFETY: the structure has the size that the kernel expects and outlives the call.
     check(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SEND, &raw const response) }).map(drop)
 }
 
-/// Answers a notification with a new descriptor for the caller.
+/// Replies to a seccomp notification by installing a copy of `source` in the calling process as the call's
+/// result.
 pub fn answer_with_descriptor(listener: &OwnedFd, id: u64, source: &impl AsFd) -> io::Result<()> {
     let request = AddDescriptor {
         id,
@@ -114,6 +115,6 @@ pub fn answer_with_descriptor(listener: &OwnedFd, id: u64, source: &impl AsFd) -
         target: 0,
         target_flags: 0,
     };
-    // SAFETY: a structure of the kernel's size, alive during the call.
+    // SAFETY: the structure has the size that the kernel expects and outlives the call.
     check(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_ADD_DESCRIPTOR, &raw const request) }).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Processes: becoming another program, and trying things in a child.
+//! Process primitives: exec, fork, signals, and running probes in a child.
 
 use std::ffi::{CString, OsString};
 use std::fs::File;
@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use super::check;
 
-/// Most bytes that a child reports.
+/// Maximum size of a probe's report to its parent.
 const REPORT_BYTES_MAX: usize = 4096;
 
-/// Executes a command, searching `PATH`, with dispositions, mask and descriptors as they are. Returns why it failed.
+/// Executes a command, searching `PATH` and leaving signal dispositions, signal mask and descriptors
+/// unchanged. Returns only on failure.
 pub fn execute(command: &[OsString]) -> io::Error {
     let strings: Result<Vec<CString>, _> = command
         .iter()
@@ -28,93 +29,96 @@ pub fn execute(command: &[OsString]) -> io::Error {
     let Some(name) = strings.first() else {
         return io::ErrorKind::NotFound.into();
     };
-    // SAFETY: a string and an array of strings that ends with a null pointer, alive during the call.
+    // SAFETY: the arguments are a C string and a null-terminated array of C strings, all of which outlive the
+    // call.
     unsafe { libc::execvp(name.as_ptr(), pointers.as_ptr()) };
     io::Error::last_os_error()
 }
 
-/// Opens `/dev/null` in place of standard descriptors that are closed, so that no file is taken for one of them.
+/// Opens `/dev/null` on any closed standard descriptor, so that no file opened later gets its number.
 pub fn open_standard_descriptors() {
     for descriptor in 0..=2 {
-        // SAFETY: integers only.
+        // SAFETY: the call takes only integer arguments.
         if unsafe { libc::fcntl(descriptor, libc::F_GETFD) } == -1 {
-            // The lowest free number is this one, since those below are open. If it fails the descriptor stays closed.
-            // SAFETY: a constant string.
+            // `open` returns this number, since all lower ones are in use. On failure the descriptor stays
+            // closed.
+            // SAFETY: the path is a C string literal.
             unsafe { libc::open(c"/dev/null".as_ptr(), libc::O_RDWR) };
         }
     }
 }
 
-/// Takes over a descriptor that this program was started with. The caller names each one once, and none of the standard
-/// ones.
+/// Takes ownership of an inherited descriptor. Must be called at most once per descriptor. Standard
+/// descriptors are rejected.
 pub fn adopt_descriptor(number: i32) -> io::Result<OwnedFd> {
     if number <= 2 {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // SAFETY: integers only.
+    // SAFETY: the call takes only integer arguments.
     check(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) })?;
-    // SAFETY: it is open, and nothing in this program has opened it, so nothing else owns it.
+    // SAFETY: the descriptor is open and was inherited, so nothing else in this program owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
 /// Makes writes to broken pipes and sockets fail instead of killing the process.
 pub fn ignore_broken_pipes() {
-    // SAFETY: no handler is installed.
+    // SAFETY: `SIG_IGN` installs no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
 static TOLD_TO_END: AtomicBool = AtomicBool::new(false);
 
-/// Has the first of each signal by which users end programs only be noted; programs that are started have them as ever.
+/// Makes the first delivery of each of `SIGINT`, `SIGTERM` and `SIGHUP` set a flag instead of terminating the
+/// process. Spawned programs are unaffected.
 pub fn note_ends() {
     extern "C" fn note(signal: i32) {
         TOLD_TO_END.store(true, Ordering::Relaxed);
-        // SAFETY: it is allowed in a handler, and installs none.
+        // SAFETY: `signal` is async-signal-safe, and `SIG_DFL` installs no handler.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        // SAFETY: the handler does nothing that is not allowed in one.
+        // SAFETY: the handler is async-signal-safe.
         let before = unsafe { libc::signal(signal, note as extern "C" fn(i32) as libc::sighandler_t) };
         if before == libc::SIG_IGN {
-            // SAFETY: no handler is installed.
+            // SAFETY: `SIG_IGN` installs no handler.
             unsafe { libc::signal(signal, libc::SIG_IGN) };
         }
     }
 }
 
-/// Whether one of them has come.
+/// Returns whether a termination signal has been caught since `note_ends` was called.
 pub fn is_told_to_end() -> bool {
     TOLD_TO_END.load(Ordering::Relaxed)
 }
 
-/// Forks: the child's pid, or `None` in the child. A process with several threads is refused.
+/// Forks, returning the child's pid in the parent and `None` in the child. Fails in a multithreaded process.
 pub fn fork() -> io::Result<Option<i32>> {
     refuse_threads()?;
     // SAFETY: this is the only thread.
     unsafe { fork_alone() }
 }
 
-/// As [`fork`], without a look at the threads.
+/// Like [`fork`], but does not check the number of threads.
 ///
 /// # Safety
-/// The process has one thread.
+/// The process must be single-threaded.
 pub unsafe fn fork_alone() -> io::Result<Option<i32>> {
-    // SAFETY: the child continues with a copy of everything, as its one thread.
+    // SAFETY: the process is single-threaded, so the child gets a consistent copy of its state.
     let pid = check(unsafe { libc::fork() })?;
     Ok((pid != 0).then_some(pid as i32))
 }
 
-/// Ends the process at once, without running anything.
+/// Terminates the process immediately, without running destructors or exit handlers.
 pub fn exit(status: i32) -> ! {
-    // SAFETY: does not return.
+    // SAFETY: `_exit` has no preconditions and does not return.
     unsafe { libc::_exit(status) }
 }
 
-/// Waits for a child, and says how it ended: its exit status, or 128 and the signal.
+/// Waits for a child and returns its exit status, or 128 plus the signal that killed or stopped it.
 pub fn wait(pid: i32) -> io::Result<i32> {
     let mut status = 0;
     loop {
-        // SAFETY: a pointer to a live variable.
+        // SAFETY: `status` is valid for writes.
         match check(unsafe { libc::waitpid(pid, &mut status, libc::__WALL) }) {
             Ok(_) if libc::WIFEXITED(status) => return Ok(libc::WEXITSTATUS(status)),
             Ok(_) if libc::WIFSIGNALED(status) => return Ok(128 + libc::WTERMSIG(status)),
@@ -125,36 +129,37 @@ pub fn wait(pid: i32) -> io::Result<i32> {
     }
 }
 
-/// True once a child has ended (it is not reaped).
+/// Returns whether a child has exited, without reaping it.
 pub fn has_ended(pid: i32) -> bool {
-    // SAFETY: plain data, for which zeros are valid.
+    // SAFETY: all-zero bytes are a valid `siginfo_t`.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
     let flags = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
-    // SAFETY: a pointer to a live structure.
+    // SAFETY: `info` is valid for writes.
     let result = unsafe { libc::waitid(libc::P_PID, pid as libc::id_t, &mut info, flags) };
-    // SAFETY: waitid has filled the structure in, with a zero pid if nothing has ended.
+    // SAFETY: `waitid` has filled in `info`, with a zero pid if the child has not exited.
     result == -1 || unsafe { info.si_pid() } != 0
 }
 
-/// Kills a process.
+/// Sends `SIGKILL` to a process.
 pub fn kill(pid: i32) {
-    // SAFETY: integers only.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::kill(pid, libc::SIGKILL) };
 }
 
-/// This thread's answer of `getppid`, asked from the kernel.
+/// Returns the result of a raw `getppid` system call.
 pub fn parent() -> i64 {
-    // SAFETY: no arguments.
+    // SAFETY: the call takes no arguments.
     unsafe { libc::syscall(libc::SYS_getppid) }
 }
 
-/// A call that only home can answer for a guest: how much CPU its process and children have used.
+/// Calls times(2), which a guest always forwards to home because it reports the CPU time of the process and
+/// its children.
 pub fn ask_times() {
-    // SAFETY: the kernel puts nothing at address 0.
+    // SAFETY: the kernel writes nothing if the buffer is null.
     unsafe { libc::times(std::ptr::null_mut()) };
 }
 
-/// A process descriptor.
+/// Opens a pidfd for a process.
 pub fn open_pidfd(pid: i32) -> io::Result<OwnedFd> {
     let pid = rustix::process::Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?;
     Ok(rustix::process::pidfd_open(
@@ -163,7 +168,7 @@ pub fn open_pidfd(pid: i32) -> io::Result<OwnedFd> {
     )?)
 }
 
-/// A fork in a process with threads would leave the child with locks that nobody unlocks.
+/// Fails if the process is multithreaded, since a forked child could inherit locks that are never released.
 fn refuse_threads() -> io::Result<()> {
     if std::fs::read_dir("/proc/self/task")?.count() == 1 {
         Ok(())
@@ -172,8 +177,8 @@ fn refuse_threads() -> io::Result<()> {
     }
 }
 
-/// Forks a child with a chosen pid in its pid namespace: its pid, or `None` in the child. A process with several threads
-/// is refused.
+/// Forks a child that has `pid` in its pid namespace. Returns the child's pid in the parent and `None` in the
+/// child. Fails in a multithreaded process.
 pub fn fork_as(pid: i32) -> io::Result<Option<i32>> {
     #[derive(Default)]
     #[repr(C)]
@@ -197,8 +202,8 @@ pub fn fork_as(pid: i32) -> io::Result<Option<i32>> {
         set_tid_size: 1,
         ..Arguments::default()
     };
-    // SAFETY: the structure has the size that is passed and lives across the call, as does the pid it points to; no
-    // flag shares memory, and this is the only thread, so the child has a copy of everything.
+    // SAFETY: `arguments` has the size passed and outlives the call, as does the pid that it points to. No
+    // flag shares memory and this is the only thread, so the child gets a consistent copy.
     let result = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of::<Arguments>()) };
     let pid = check(result)?;
     Ok((pid != 0).then_some(pid as i32))
@@ -224,7 +229,7 @@ pub fn set_title(title: &[u8]) -> io::Result<()> {
         .map(|field| field.parse().unwrap_or(0))
         .collect();
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0);
-    // SAFETY: asks for the end of the heap and changes nothing.
+    // SAFETY: `sbrk(0)` only queries the program break.
     let end = unsafe { libc::sbrk(0) } as u64;
     let copy: &'static mut [u8] = Box::leak(title.to_vec().into_boxed_slice());
     let start = copy.as_ptr() as u64;
@@ -246,8 +251,8 @@ pub fn set_title(title: &[u8]) -> io::Result<()> {
         auxv_bytes: 0,
         executable: u32::MAX,
     };
-    // SAFETY: the structure has the size that is passed; its addresses are this process's own, or memory that is
-    // never freed.
+    // SAFETY: `map` has the size passed, and its addresses are the process's current ones or point to leaked
+    // memory.
     let result = unsafe {
         libc::prctl(
             libc::PR_SET_MM,
@@ -260,10 +265,10 @@ pub fn set_title(title: &[u8]) -> io::Result<()> {
     check(result).map(drop)
 }
 
-/// Runs `probe` in a child process with a group of its own, and passes on what it says. Whatever the child has started
-/// is killed afterwards.
+/// Runs `probe` in a child with its own process group and returns its result. The whole group is killed
+/// afterwards.
 ///
-/// Must be called while the process has one thread.
+/// The calling process must be single-threaded.
 pub fn in_child(limit: Duration, probe: impl FnOnce() -> Result<String, String>) -> Result<String, String> {
     let (reader, writer) = io::pipe().map_err(|error| format!("pipe: {error}"))?;
     let child = fork().map_err(|error| format!("fork: {error}"))?;
@@ -278,14 +283,15 @@ pub fn in_child(limit: Duration, probe: impl FnOnce() -> Result<String, String>)
         };
         let mut report = vec![mark];
         report.extend(text.bytes().take(REPORT_BYTES_MAX - 1));
-        // One write, so that the reader gets it whole. If it fails the parent says that nothing came.
+        // Use a single write so that the report arrives whole. If it fails, the parent reports a missing
+        // result.
         let _ = File::from(OwnedFd::from(writer)).write(&report);
         exit(0)
     };
     drop(writer);
     let report = read_once(OwnedFd::from(reader).into(), limit);
-    // The child has made itself a group of the same number, or will find itself killed alone.
-    // SAFETY: integers only.
+    // Kill the child's process group. If the child has not created it yet, the `kill` below covers the child.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::kill(-pid, libc::SIGKILL) };
     kill(pid);
     let ended = wait(pid);
@@ -300,7 +306,8 @@ pub fn in_child(limit: Duration, probe: impl FnOnce() -> Result<String, String>)
 }
 
 fn begin_child() {
-    // SAFETY: integers only. The child dies with its parent, and its own children can be killed with it.
+    // Die with the parent, and form a process group so that descendants can be killed too.
+    // SAFETY: both calls take only integer arguments.
     unsafe {
         libc::setpgid(0, 0);
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
@@ -313,7 +320,7 @@ fn read_once(mut file: File, limit: Duration) -> io::Result<Vec<u8>> {
         events: libc::POLLIN,
         revents: 0,
     };
-    // SAFETY: one pollfd, alive during the call.
+    // SAFETY: the pointer refers to one `pollfd` that outlives the call.
     if check(unsafe { libc::poll(&mut poll, 1, limit.as_millis() as i32) })? == 0 {
         return Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time"));
     }

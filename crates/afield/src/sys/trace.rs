@@ -1,4 +1,4 @@
-//! The trace door's kernel features.
+//! ptrace and cross-process memory wrappers, used to probe the kernel features that the tracer needs.
 
 use std::io;
 
@@ -9,12 +9,12 @@ fn request(request: libc::c_uint, pid: i32, data: usize) -> io::Result<()> {
     check(unsafe { libc::ptrace(request, pid, 0usize, data) }).map(drop)
 }
 
-/// Starts to trace a process.
+/// Attaches to a process with `PTRACE_SEIZE`.
 pub fn seize(pid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, pid, libc::PTRACE_O_EXITKILL as usize)
 }
 
-/// Makes a traced process stop.
+/// Stops a tracee with `PTRACE_INTERRUPT`.
 pub fn interrupt(pid: i32) -> io::Result<()> {
     request(libc::PTRACE_INTERRUPT, pid, 0)
 }
@@ -30,7 +30,8 @@ pub fn read_word(pid: i32, address: *const u64) -> io::Result<u64> {
         iov_base: address.cast_mut().cast(),
         iov_len: size_of::<u64>(),
     };
-    // SAFETY: the local vector is a live variable of its length; the remote one is the other process's affair.
+    // SAFETY: the local iovec covers exactly `word`. The kernel validates the remote one against the other
+    // process.
     let length = check(unsafe { libc::process_vm_readv(pid, &local, 1, &remote, 1, 0) } as i64)?;
     if length == 8 {
         Ok(word)

@@ -1,8 +1,9 @@
-//! Programs that work with files: natively, and afield on a node that may be far away.
+//! File benchmarks, run natively and on a node that may be behind a simulated long link.
 //!
-//! What is warm has run twice before: after the first run, which has read, the kernel asks for times of last access. What is cold meets a node that has kept nothing. A file that is read or written from end to end is
-//! compared with its bytes going over a connection of the same length, too: more than that cannot be had. Where sshfs can be used,
-//! the same is done natively in the directory mounted by it ([`sshfs`]), too.
+//! A warm benchmark has two warm-up runs, because the kernel refetches access times after the first run's
+//! reads. A cold benchmark starts with empty caches on the node. Sequential reads and writes are also
+//! compared with a plain copy over a link with the same delay, which is the best achievable. If sshfs is
+//! usable, each workload also runs natively on an sshfs mount ([`sshfs`]).
 
 mod sshfs;
 mod tree;
@@ -22,18 +23,18 @@ use crate::failure::Failure;
 use sshfs::{Mount, Sshfs};
 use tree::Tree;
 
-/// Runs before one that is warm.
+/// Number of warm-up runs before a warm measurement.
 const RUNS_BEFORE: usize = 2;
-/// Bytes of the file that is read or written from end to end.
+/// Size of the file that is read or written sequentially.
 const STREAM_BYTES: u64 = 1 << 30;
-/// Reads of 4 KiB at random places of that.
+/// Number of 4 KiB reads in the random-read benchmark.
 const READS: u64 = 2000;
-/// Bytes that are read from a pipe.
+/// Number of bytes that the `input` benchmark reads from a pipe.
 const INPUT_BYTES: usize = 10_000_000;
-/// Files that are made, renamed and removed.
+/// Number of files that the `storm` benchmark creates, renames and removes.
 const STORM_FILES: u64 = 500;
 
-/// Where a program works.
+/// The environment in which a workload runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     Native,
@@ -41,9 +42,9 @@ enum Side {
     Afield,
 }
 
-/// What is measured with, for as long as it lives.
+/// The fixture for file benchmarks, cleaned up on drop.
 pub struct Files<'a> {
-    /// Before what it shows.
+    /// The sshfs baseline. Declared before `tree` so that it is dropped before the directory it exports.
     sshfs: Option<Sshfs>,
     tree: Tree,
     far: Option<&'a Far>,
@@ -51,10 +52,10 @@ pub struct Files<'a> {
 }
 
 impl<'a> Files<'a> {
-    /// Prepares everything. The node is `on`, which `far` knows if there is one.
+    /// Creates the fixture for the node `on`, which belongs to the cluster `far` if that is given.
     pub fn new(on: &'a str, far: Option<&'a Far>) -> Result<Self, Failure> {
         let tree = Tree::new().map_err(Failure::own)?;
-        // From a node on another machine home is not reached so.
+        // A local sshfs mount is no valid baseline for a node on another machine.
         let sshfs = match on == "embedded" || far.is_some() {
             true => Sshfs::new(tree.place(), far.map(|far| far.line))
                 .inspect_err(|error| eprintln!("afield: sshfs is left out: {error}"))
@@ -64,13 +65,13 @@ impl<'a> Files<'a> {
         Ok(Self { sshfs, tree, far, on })
     }
 
-    /// What is measured besides afield, in that order.
+    /// Returns the names of a benchmark's baselines, in measurement order.
     pub fn floors(&self, name: Name) -> Vec<&'static str> {
         let sshfs = self.sshfs.as_ref().map(|_| "sshfs");
         name.floors().iter().copied().chain(sshfs).collect()
     }
 
-    /// Values of the floors, and of afield, in nanoseconds.
+    /// Measures the baselines and then afield. Returns the times in nanoseconds.
     pub fn measure(&self, name: Name) -> Result<Vec<f64>, Failure> {
         let mut values = Vec::new();
         if name.is_stream() {
@@ -94,7 +95,8 @@ impl<'a> Files<'a> {
         let is_warm = match name {
             _ if is_cold(name) => false,
             Name::Read | Name::Fill | Name::Random => false,
-            // These begin with something new at home, which sshfs sees late where it knows something older.
+            // These start from a directory recreated at home, which sshfs would see late if it had the old
+            // one cached.
             Name::Untar | Name::Storm => side != Side::Sshfs,
             _ => true,
         };
@@ -103,7 +105,7 @@ impl<'a> Files<'a> {
             Name::Input => INPUT_BYTES,
             _ => 0,
         };
-        // One that has just been made knows nothing.
+        // A fresh mount has empty caches.
         let mount = match &self.sshfs {
             Some(sshfs) if side == Side::Sshfs => Some(sshfs.mount().map_err(Failure::own)?),
             _ => None,
@@ -157,12 +159,12 @@ impl<'a> Files<'a> {
         Ok(fixed.iter().map(OsString::from).collect())
     }
 
-    /// Brings about what the work begins with.
+    /// Sets up the files that the workload `name` starts from.
     fn prepare(&self, name: Name) -> Result<(), Failure> {
         let prepared = match name {
             Name::Untar => self.tree.empty("unpacked"),
             Name::Storm => self.tree.empty("storm"),
-            // Nobody has seen these bytes.
+            // Fresh data cannot be in the node's cache.
             Name::Read | Name::Random => self.tree.new_data(STREAM_BYTES),
             Name::Fill => self.tree.remove("copy"),
             _ => Ok(()),
@@ -170,11 +172,11 @@ impl<'a> Files<'a> {
         prepared.map_err(Failure::own)
     }
 
-    /// Makes the node one that knows nothing, without a session.
+    /// Ends the session and, on a benchmark-owned node, clears the content cache.
     fn forget(&self, name: Name) -> Result<(), Failure> {
         run(self.command(&["agent", "stop"])?)?;
         if let Some(far) = self.far {
-            // Of a tree that nobody has read, home does not know how it is read.
+            // Home has no access history for a tree that has never been read.
             far.forget(matches!(name, Name::ColdTree | Name::ColdWalk))
                 .map_err(Failure::own)?;
         }
@@ -192,7 +194,7 @@ impl<'a> Files<'a> {
 
     fn run(&self, words: &[OsString], side: Side, place: &Path, input: usize) -> Result<(), Failure> {
         let mut command = if side == Side::Afield {
-            // Where it came home it would show home's files there.
+            // Without `--stay` the job could move home and measure local file access.
             let mut command = self.command(&["run", "--stay", "--on", self.on, "--"])?;
             command.args(words);
             command
@@ -208,7 +210,7 @@ impl<'a> Files<'a> {
 
 impl Drop for Files<'_> {
     fn drop(&mut self) {
-        // The far node's agent is nobody else's; it would end by itself some time.
+        // This agent is private to the benchmark. Stop it instead of waiting for its idle timeout.
         if self.far.is_some()
             && let Ok(command) = self.command(&["agent", "stop", "--force"])
         {
@@ -217,7 +219,7 @@ impl Drop for Files<'_> {
     }
 }
 
-/// Whether a node is to know nothing.
+/// Returns whether the benchmark starts with empty caches on the node.
 fn is_cold(name: Name) -> bool {
     matches!(
         name,
@@ -229,7 +231,7 @@ fn run(command: Command) -> Result<(), Failure> {
     run_with(command, 0)
 }
 
-/// Runs a command that reads so many bytes from a pipe, and writes to another.
+/// Runs `command`, piping `input` bytes to its standard input and draining its standard output.
 fn run_with(mut command: Command, input: usize) -> Result<(), Failure> {
     let failed = |command: &Command, error: io::Error| {
         Failure::own(format!("{}: {error}", command.get_program().display()))
@@ -242,7 +244,7 @@ fn run_with(mut command: Command, input: usize) -> Result<(), Failure> {
         .map_err(|error| failed(&command, error))?;
     let writer = child.stdin.take().map(|mut pipe| {
         std::thread::spawn(move || {
-            // Who does not read it all says why.
+            // A child that stops reading early reports its own error.
             let _ = pipe.write_all(&vec![b'x'; input]);
         })
     });
@@ -253,7 +255,7 @@ fn run_with(mut command: Command, input: usize) -> Result<(), Failure> {
         let _ = writer.join();
     }
     let status = output.status;
-    // `grep` finds nothing.
+    // `grep` exits with 1 because nothing matches.
     match status.code() {
         Some(0) => Ok(()),
         Some(1)
@@ -268,7 +270,7 @@ fn run_with(mut command: Command, input: usize) -> Result<(), Failure> {
     }
 }
 
-/// Reads 4 KiB at many places of the file, none of which can be foreseen.
+/// Reads 4 KiB blocks at pseudo-random offsets of the file `data`.
 pub fn read_at_random() -> io::Result<()> {
     let file = File::open("data")?;
     let pages = file.metadata()?.len() / 4096;
@@ -283,7 +285,7 @@ pub fn read_at_random() -> io::Result<()> {
     Ok(())
 }
 
-/// Makes, looks at, renames and removes many small files.
+/// Creates, stats, renames and removes many small files.
 pub fn storm() -> io::Result<()> {
     let directory = Path::new("storm");
     for number in 0..STORM_FILES {

@@ -1,9 +1,10 @@
-//! The usual way to compute on another machine with the files of this one: the program runs there natively, in home's
-//! directory mounted by sshfs, over a connection as long as the node's.
+//! The sshfs baseline, the usual way to use local files from another machine: the workload runs natively on
+//! an sshfs mount of home's directory, over a connection with the same delay as the node's link.
 //!
-//! Nothing of the machine's own ssh is used: the server answers one connection and ends with it, and keys and configuration are in a
-//! directory that is removed at the end. The server of root wants a directory for itself among the system's, which may not be there
-//! and is not for a benchmark to make. One that is not root needs none, so root's runs in a user namespace in which root is `nobody`.
+//! The machine's ssh setup is not used. The server handles one connection and exits, and keys and
+//! configuration live in a temporary directory. When run as root, sshd requires a system directory for
+//! privilege separation, which may be missing and which a benchmark should not create. An unprivileged sshd
+//! needs none, so root runs it in a user namespace that maps root to `nobody`.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read as _};
@@ -21,51 +22,52 @@ use super::super::delay::Line;
 use super::super::far::Program;
 use crate::doctor::FUSE_DEVICE;
 
-/// Longest wait for a mount to be there. At the longest delay logging in takes some twenty seconds.
+/// Timeout for the mount to appear. At the maximum delay, logging in takes about twenty seconds.
 const MOUNT_TIME_MAX: Duration = Duration::from_secs(60);
-/// Longest wait for a program that should end by itself.
+/// Time that a child process is given to exit before it is killed.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
-/// Between two looks.
+/// Polling interval while waiting for the mount or for a child to exit.
 const STEP: Duration = Duration::from_millis(5);
-/// Most bytes of what the programs said that are repeated.
+/// Maximum number of log bytes quoted in an error message.
 const SAID_BYTES_MAX: u64 = 500;
-/// Who root is where the server runs.
+/// The user that root is mapped to in sshd's user namespace.
 const NOBODY: &str = "nobody";
-/// Where servers are that an ordinary user's `PATH` does not name.
+/// Extra directories searched for daemons, which an ordinary user's `PATH` omits.
 const SERVER_FOLDERS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/sbin"];
 
-/// Why there is no directory mounted by sshfs.
+/// An error setting up the sshfs mount.
 #[derive(Debug, thiserror::Error)]
 pub enum SshfsError {
-    /// Not installed
+    /// A required program is not installed.
     #[error("{0} is not installed")]
     Missing(&'static str),
-    /// The device cannot be used
+    /// The FUSE device cannot be opened.
     #[error("{FUSE_DEVICE}: {0}")]
     Device(io::Error),
-    /// A program that is needed has failed
+    /// A required program failed.
     #[error("{program} ended with {status} and printed {said:?}")]
     Ended {
         program: &'static str,
         status: ExitStatus,
         said: String,
     },
-    /// It takes too long
+    /// The mount timed out.
     #[error("sshfs did not mount within {} s and printed {said:?}", MOUNT_TIME_MAX.as_secs())]
     Late { said: String },
-    /// Anything else
+    /// Any other I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// What is needed to mount the directory, which is not mounted yet. Its own directory is removed when this is dropped.
+/// The keys, configuration and listener needed to mount a directory with sshfs. Its temporary directory is
+/// removed on drop.
 pub struct Sshfs {
     place: Place,
-    /// The directory of home.
+    /// The directory at home that is exported.
     shown: PathBuf,
-    /// Where the server is reached.
+    /// The socket on which connections to sshd are accepted.
     listener: TcpListener,
-    /// Where the connection goes, and what delays it on its way.
+    /// The address that ssh connects to: the delaying relay's, if there is one.
     address: SocketAddr,
     _relay: Option<Program>,
     server: PathBuf,
@@ -73,7 +75,7 @@ pub struct Sshfs {
 }
 
 impl Sshfs {
-    /// Prepares everything for a directory that is so far away each way, and tries it.
+    /// Prepares to export `shown`, optionally over the simulated link `line`, and performs a trial mount.
     pub fn new(shown: &Path, line: Option<Line>) -> Result<Self, SshfsError> {
         for program in ["sshfs", "ssh", "ssh-keygen", "fusermount3", "setpriv", "id"] {
             find(program)?;
@@ -114,14 +116,14 @@ impl Sshfs {
         Ok(sshfs)
     }
 
-    /// Mounts the directory, with nothing of it known there.
+    /// Mounts the exported directory, with empty caches.
     pub fn mount(&self) -> Result<Mount, SshfsError> {
         let log = || File::options().append(true).open(self.place.0.join("log"));
         File::create(self.place.0.join("log"))?;
         let point = self.place.point();
-        // An ssh that sshfs starts is nobody's child, so nobody could wait for its end.
+        // Start ssh here: if sshfs started it, it would be orphaned and could not be waited for.
         let (of_sshfs, of_ssh) = UnixStream::pair()?;
-        // If this program is killed, sshfs is told to end, and unmounts.
+        // If this process is killed, sshfs receives SIGTERM and unmounts.
         let sshfs = talking_on(of_sshfs.into(), Command::new("setpriv"))?
             .args(["--pdeathsig", "TERM", "sshfs", "-f", "-o", "passive,idmap=user"])
             .arg(format!(":{}", self.shown.display()))
@@ -163,7 +165,7 @@ impl Sshfs {
         }
     }
 
-    /// Starts the client that carries what sshfs says.
+    /// Starts the ssh client that carries sshfs's SFTP traffic.
     fn connect(&self, socket: UnixStream, log: File) -> io::Result<Child> {
         talking_on(socket.into(), Command::new("ssh"))?
             .arg("-F")
@@ -174,12 +176,12 @@ impl Sshfs {
             .spawn()
     }
 
-    /// Starts a server for one connection.
+    /// Starts sshd in inetd mode for one connection.
     fn serve(&self, socket: TcpStream, log: File) -> Result<Child, SshfsError> {
         socket.set_nodelay(true)?;
         let command = if geteuid().is_root() {
             let user = format!("--map-user={}", said("id", &["-u", NOBODY])?);
-            // The group stays what it is, for programs that give files to it.
+            // Keep the gid unchanged, for programs that `chown` files to it.
             let group = format!("--map-group={}", getegid().as_raw());
             let mut command = Command::new("unshare");
             command.args(["--user", &user, &group, "--"]).arg(&self.server);
@@ -195,13 +197,13 @@ impl Sshfs {
     }
 }
 
-/// Gives a program a socket as its standard input and output.
+/// Makes `socket` the standard input and output of `command`.
 fn talking_on(socket: OwnedFd, mut command: Command) -> io::Result<Command> {
     command.stdin(socket.try_clone()?).stdout(socket);
     Ok(command)
 }
 
-/// The mounted directory, which is unmounted when this is dropped.
+/// An sshfs mount, unmounted on drop.
 pub struct Mount {
     point: PathBuf,
     sshfs: Child,
@@ -210,7 +212,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Where it is.
+    /// Returns the mount point.
     pub fn point(&self) -> &Path {
         &self.point
     }
@@ -225,30 +227,30 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Somebody may be in it still.
+        // Fall back to a lazy unmount, since the mount may still be busy.
         let is_unmounted = self.unmount("-u") || self.unmount("-uz");
         end(&mut self.sshfs);
-        // Their connection has gone with sshfs.
+        // ssh and sshd lost their connection when sshfs exited.
         self.client.iter_mut().chain(&mut self.server).for_each(end);
-        // It may have been mounted only after the first try.
+        // The mount may have completed after the first unmount attempt.
         if !is_unmounted {
             self.unmount("-uz");
         }
     }
 }
 
-/// Waits for a program that should end by itself.
+/// Waits for `child` to exit, and kills it after `END_TIME_MAX`.
 fn end(child: &mut Child) {
     let begin = Instant::now();
     while begin.elapsed() < END_TIME_MAX && matches!(child.try_wait(), Ok(None)) {
         std::thread::sleep(STEP);
     }
-    // Without effect on one that has ended.
+    // This has no effect if the child has already exited.
     let _ = child.kill();
     let _ = child.wait();
 }
 
-/// The directory of keys, configuration, and the mount point.
+/// The temporary directory that holds keys, configuration and the mount point.
 struct Place(PathBuf);
 
 impl Place {
@@ -264,7 +266,7 @@ impl Place {
         self.0.join("mount")
     }
 
-    /// Makes keys of both sides, and configuration by which they know each other and nothing else.
+    /// Generates host and user keys, and configures client and server to trust only each other.
     fn make_keys(&self) -> Result<(), SshfsError> {
         let path = |name: &str| self.0.join(name).display().to_string();
         for name in ["host", "user"] {
@@ -291,7 +293,7 @@ impl Place {
         Ok(fs::write(self.0.join("ssh_config"), client)?)
     }
 
-    /// What the programs have said.
+    /// Returns the start of the log shared by sshfs, ssh and sshd.
     fn said(&self) -> String {
         let mut text = Vec::new();
         if let Ok(log) = File::open(self.0.join("log")) {
@@ -303,14 +305,15 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        // If it is a mount point still this fails, and home's files are not removed through it.
+        // `remove_dir` fails on an active mount point, which prevents deleting home's files through the
+        // mount.
         if fs::remove_dir(self.point()).is_ok() {
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 }
 
-/// Where a program is.
+/// Searches `PATH` and `SERVER_FOLDERS` for `program`.
 fn find(program: &'static str) -> Result<PathBuf, SshfsError> {
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     std::env::split_paths(&path)
@@ -320,7 +323,7 @@ fn find(program: &'static str) -> Result<PathBuf, SshfsError> {
         .ok_or(SshfsError::Missing(program))
 }
 
-/// What a program prints.
+/// Runs `program` and returns its trimmed standard output.
 fn said(program: &'static str, words: &[&str]) -> Result<String, SshfsError> {
     let output = Command::new(program).args(words).stdin(Stdio::null()).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -340,7 +343,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether a program's words name a directory.
+    /// Returns whether any process has `place` in its command line.
     fn is_named(place: &Path) -> bool {
         let place = place.display().to_string();
         fs::read_dir("/proc")
@@ -371,7 +374,7 @@ mod tests {
             Err(error) => panic!("{error}"),
         };
         let place = sshfs.place.0.clone();
-        // The one that was tried has gone.
+        // The trial mount has been cleaned up.
         assert!(!is_mounted(&place) && !is_named(&place));
 
         fs::write(home.join("from"), "home").unwrap();
@@ -386,13 +389,13 @@ mod tests {
             fs::metadata(made).unwrap().uid()
         );
 
-        // Also when somebody is in it.
+        // Cleanup also works while the mount is busy.
         let file = File::open(mount.point().join("from")).unwrap();
         drop(mount);
         assert!(!is_mounted(&place) && !is_named(&place));
         drop(file);
 
-        // And when sshfs has not survived.
+        // Cleanup also works after sshfs was killed.
         let mut mount = sshfs.mount().unwrap();
         mount.sshfs.kill().unwrap();
         drop(mount);

@@ -1,4 +1,4 @@
-//! What the programs work on, in a directory of its own that is removed when dropped.
+//! Input files for the file benchmarks, in a temporary directory that is removed on drop.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -6,16 +6,16 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Directories with one file each, and those in which they are.
+/// Number of single-file leaf directories for the `find` benchmark, spread over `WALKED_TOPS` parents.
 const WALKED: usize = 480;
 const WALKED_TOPS: usize = 20;
-/// Directories of the tree, and files in each.
+/// Number of directories in the source tree, each with `FILES` files.
 const DIRECTORIES: usize = 20;
 const FILES: usize = 100;
-/// Source files, and how many functions each has.
+/// Name and function count of each generated C file.
 const SOURCES: [(&str, usize); 2] = [("source.c", 100), ("long.c", 400)];
 
-/// As wrappers of programs are: shells that start others for a word each, 40 of them.
+/// A typical wrapper script: 40 short-lived processes that each compute one word.
 const SCRIPT: &str = r#"here=$(cd "$(dirname "$0")" && pwd)
 for number in 1 2 3 4 5 6 7 8; do
     name=$(basename "$here/part$number")
@@ -24,13 +24,13 @@ for number in 1 2 3 4 5 6 7 8; do
 done
 "#;
 
-/// The directory.
+/// The temporary directory that holds the benchmark's input files.
 pub struct Tree {
     place: PathBuf,
 }
 
 impl Tree {
-    /// Makes a repository, an archive of it, and source files.
+    /// Creates a Git repository, a tar archive of its files, and C source files.
     pub fn new() -> io::Result<Self> {
         let place = std::env::temp_dir().join(format!("afield-bench-files-{}", std::process::id()));
         fs::create_dir(&place)?;
@@ -72,7 +72,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Where it is.
+    /// Returns the path of the temporary directory.
     pub fn place(&self) -> &Path {
         &self.place
     }
@@ -90,7 +90,7 @@ impl Tree {
         }
     }
 
-    /// Makes a directory with nothing in it.
+    /// Recreates `name` as an empty directory.
     pub fn empty(&self, name: &str) -> io::Result<()> {
         let path = self.place.join(name);
         match fs::remove_dir_all(&path) {
@@ -100,7 +100,7 @@ impl Tree {
         fs::create_dir(path)
     }
 
-    /// Removes a file, if it is there.
+    /// Removes the file `name` if it exists.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         match fs::remove_file(self.place.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -108,13 +108,13 @@ impl Tree {
         }
     }
 
-    /// Makes a file anew.
+    /// Creates the file `name`, removing any existing one first.
     pub fn create(&self, name: &str) -> io::Result<File> {
         self.remove(name)?;
         File::create(self.place.join(name))
     }
 
-    /// Makes a file of so many bytes that have never been there.
+    /// Fills the file `data` with `bytes` fresh random bytes.
     pub fn new_data(&self, bytes: u64) -> io::Result<()> {
         let mut file = File::create(self.place.join("data"))?;
         let mut random = File::open("/dev/urandom")?;
@@ -124,7 +124,7 @@ impl Tree {
     }
 }
 
-/// A file in C with so many functions.
+/// Generates C source code with the given number of functions.
 fn source(functions: usize) -> String {
     let mut source = String::from("#include <stdio.h>\n#include <stdlib.h>\n#include <string.h>\n");
     for function in 0..functions {
@@ -140,7 +140,7 @@ fn source(functions: usize) -> String {
 
 impl Drop for Tree {
     fn drop(&mut self) {
-        // A directory that is left among temporary files does no harm.
+        // A leftover temporary directory is harmless.
         let _ = fs::remove_dir_all(&self.place);
     }
 }

@@ -1,4 +1,4 @@
-//! The load on the servers, and what they made of it.
+//! Load generators that measure the socket benchmark servers.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -10,12 +10,13 @@ use super::server::is_for_later;
 use super::{BLOCK_BYTES, END, EVENTS, IDLE, REQUEST, REQUEST_BYTES, local, wait};
 use crate::bench::work::{BATCH, batches};
 
-/// Connections with one request in flight each.
+/// Number of client connections, each with one request in flight.
 const CONNECTIONS: usize = 16;
-/// How long requests are counted, and how long connections are: a native server takes no more of them than there are ports.
+/// Durations of the request and accept benchmarks. The latter is shorter so that a native run does not
+/// exhaust the ephemeral ports.
 const REQUESTS_TIME: Duration = Duration::from_secs(1);
 const ACCEPTS_TIME: Duration = Duration::from_millis(500);
-/// Requests of each connection before any counts.
+/// Number of untimed warm-up requests per connection.
 const WARM_UP: usize = 16;
 
 fn connect(port: u16) -> io::Result<TcpStream> {
@@ -37,11 +38,11 @@ fn ask(stream: &mut TcpStream) -> io::Result<()> {
     }
 }
 
-/// Ends the server.
+/// Asks the server to exit.
 fn end(port: u16) -> io::Result<()> {
     let mut stream = connect(port)?;
     stream.write_all(&END)?;
-    // Until it has closed the connection.
+    // Wait until the server closes the connection.
     match stream.read(&mut [0]) {
         Ok(0) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
@@ -50,7 +51,7 @@ fn end(port: u16) -> io::Result<()> {
     }
 }
 
-/// Requests per second, over many connections at once.
+/// Measures requests per second over concurrent connections.
 pub fn requests(port: u16) -> io::Result<f64> {
     let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let mut connections = Vec::with_capacity(CONNECTIONS);
@@ -71,7 +72,7 @@ pub fn requests(port: u16) -> io::Result<f64> {
     let (mut replies, mut waiting) = (0u64, CONNECTIONS);
     let mut events = Vec::with_capacity(EVENTS);
     let mut reply = [0; REQUEST_BYTES];
-    // The last are waited for, so that no connection is closed with a reply on its way.
+    // Wait for the last replies, so that no connection is closed with a reply in flight.
     while waiting > 0 {
         wait(&epoll, &mut events)?;
         let is_over = start.elapsed() >= REQUESTS_TIME;
@@ -102,7 +103,7 @@ pub fn requests(port: u16) -> io::Result<f64> {
     Ok(replies as f64 / elapsed.as_secs_f64())
 }
 
-/// Connections per second, one after the other, with a request on each.
+/// Measures sequential connections per second, with one request each.
 pub fn accepts(port: u16) -> io::Result<f64> {
     let one = || ask(&mut connect(port)?);
     for _ in 0..WARM_UP {
@@ -119,7 +120,7 @@ pub fn accepts(port: u16) -> io::Result<f64> {
     Ok(count as f64 / elapsed.as_secs_f64())
 }
 
-/// Bytes per second that a server sends.
+/// Measures the server's send throughput in bytes per second.
 pub fn take(port: u16, bytes: u64) -> io::Result<f64> {
     let mut stream = connect(port)?;
     let mut block = vec![0; BLOCK_BYTES];
@@ -141,7 +142,7 @@ pub fn take(port: u16, bytes: u64) -> io::Result<f64> {
     Ok(bytes as f64 / elapsed.as_secs_f64())
 }
 
-/// Bytes per second that a server receives.
+/// Measures the server's receive throughput in bytes per second.
 pub fn give(port: u16, bytes: u64) -> io::Result<f64> {
     let mut stream = connect(port)?;
     let block = vec![42; BLOCK_BYTES];
@@ -152,12 +153,12 @@ pub fn give(port: u16, bytes: u64) -> io::Result<f64> {
         stream.write_all(&block[..length])?;
         left -= length as u64;
     }
-    // The server says that it has all.
+    // Wait for the server's acknowledgement.
     stream.read_exact(&mut [0])?;
     Ok(bytes as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Median nanoseconds of writing so many bytes to a peer and reading them back.
+/// Returns the median nanoseconds needed to write `bytes` bytes to an echo server and read them back.
 pub fn ping(port: u16, bytes: usize) -> io::Result<f64> {
     let mut stream = connect(port)?;
     let mut block = vec![42; bytes];
@@ -188,7 +189,7 @@ mod tests {
                 let to = port;
                 let (listener, own) = listen().unwrap();
                 port = own;
-                // It ends when it is idle, or with this process.
+                // The relay thread ends on its idle timeout or with this process.
                 thread::spawn(move || relay(&listener, to));
             }
             load(port);
@@ -206,7 +207,7 @@ mod tests {
             }
             streams.truncate(7);
             ask(&mut connect(port).unwrap()).unwrap();
-            // In pieces.
+            // Send a request one byte at a time.
             for byte in REQUEST {
                 streams[3].write_all(&[byte]).unwrap();
             }
@@ -236,7 +237,7 @@ mod tests {
     #[test]
     fn what_is_sent_comes_back() {
         both_ways(echo, |port| assert!(ping(port, BLOCK_BYTES).unwrap() > 0.0));
-        // More than the sockets and the relay hold, both ways at once, and an end that is half a connection's.
+        // Full-duplex transfer of more than the sockets and the relay can buffer, ending with a half-close.
         both_ways(echo, |port| {
             let sent: Vec<u8> = (0..20_000_003u32).map(|n| (n % 251) as u8).collect();
             let mut stream = connect(port).unwrap();

@@ -1,8 +1,10 @@
-//! Sockets: a server that computes afield, next to the same natively and natively behind a plain relay.
+//! Socket benchmarks: a server on a node, compared with the same server run natively, both directly and
+//! behind a plain relay.
 //!
-//! The relay ([`relay`]) is what it takes at least to serve a socket that lives in another place than the server does.
-//! The load comes from this process, or for the ping-pongs from the guest. All is on the loopback interface of home,
-//! under ports that home chooses. Each process ends with its parent, and by itself when nothing happens for [`IDLE_SECONDS`].
+//! The relay ([`relay`]) represents the minimum cost of serving a socket from another location. This process
+//! generates the load, except in the ping-pong benchmarks, where the guest does. All traffic uses ephemeral
+//! ports on home's loopback interface. Each helper process exits with its parent, or after [`IDLE_SECONDS`]
+//! without activity.
 
 mod load;
 mod relay;
@@ -25,30 +27,30 @@ use super::{Name, afield, command, own, own_program, report_of_command};
 use crate::failure::Failure;
 use crate::sys::process::ignore_broken_pipes;
 
-/// Bytes of a request, and of its reply.
+/// Size of a request and of its reply.
 const REQUEST_BYTES: usize = 64;
-/// A request that begins so is answered; one that does not ends the server.
+/// An ordinary request, which the server echoes. A request with the first byte of `END` stops the server.
 const REQUEST: [u8; REQUEST_BYTES] = [1; REQUEST_BYTES];
 const END: [u8; REQUEST_BYTES] = [0; REQUEST_BYTES];
-/// Bytes that go through a stream, and bytes of one read or write.
+/// Total bytes in a throughput benchmark, and the size of each read or write.
 const STREAM_BYTES: u64 = 256 << 20;
 const BLOCK_BYTES: usize = 64 << 10;
-/// Longest wait for anything.
+/// Timeout of every blocking operation in the socket benchmarks.
 const IDLE_SECONDS: u64 = 30;
 const IDLE: Duration = Duration::from_secs(IDLE_SECONDS);
-/// Events taken at once.
+/// Maximum number of events per `epoll_wait`.
 const EVENTS: usize = 64;
 
-/// Who serves.
+/// The environment in which the measured program runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     Native,
-    /// Natively, behind a relay.
+    /// Native execution behind a TCP relay.
     Relay,
     Afield,
 }
 
-/// Measures on one side.
+/// Runs the socket benchmark `name` once in the environment `side`.
 pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f64, Failure> {
     let there = |words: &[OsString]| -> Result<Command, Failure> {
         if side != Side::Afield {
@@ -61,13 +63,13 @@ pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f6
         Ok(command)
     };
     let words = own(name)?;
-    // The other end of a ping is at home, whatever the ping does.
+    // In a ping benchmark the client is measured, and the echo server always runs at home.
     let server = Peer::start(if name.is_ping() {
         command(&words)
     } else {
         there(&words)?
     })?;
-    // A relay for a node that is far away is as far away.
+    // Give the relay the same delay as the link to the node.
     let far_relay = match far.filter(|_| side == Side::Relay) {
         Some(far) => Some(Program::relay(&local(server.port).to_string(), far.line)?),
         None => None,
@@ -105,14 +107,14 @@ pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f6
     Ok(value)
 }
 
-/// A process that serves.
+/// A server or relay process, killed on drop.
 struct Peer {
     process: Child,
     port: u16,
 }
 
 impl Peer {
-    /// Starts it; it says its port first.
+    /// Spawns the process and reads its port from the first line of output.
     fn start(mut command: Command) -> Result<Self, Failure> {
         let process = command.stdout(Stdio::piped()).spawn().map_err(Failure::own)?;
         let mut peer = Self { process, port: 0 };
@@ -129,7 +131,7 @@ impl Peer {
         Ok(peer)
     }
 
-    /// Waits for its end, after it has been given reason to.
+    /// Waits for the process to exit. The caller must already have triggered the exit.
     fn finish(mut self) -> Result<(), Failure> {
         let status = self.process.wait().map_err(Failure::own)?;
         if status.success() {
@@ -142,13 +144,14 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // It is ours, and has been waited for or is to end.
+        // This is our own child: it has either been reaped already or must be killed.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Serves, or pings the peer at a port and gives the median nanoseconds. A server prints its port first.
+/// Runs the server of a socket benchmark, printing its port first. If `port` is given, pings that port
+/// instead and returns the median nanoseconds.
 pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     let bytes = match work {
         Name::Ping1 => 1,
@@ -172,7 +175,7 @@ pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     Ok(None)
 }
 
-/// Relays to a port; prints its own first.
+/// Prints a new listening port and relays its connections to `port`.
 pub fn relay_to(port: u16) -> io::Result<()> {
     depend()?;
     let (listener, own) = listen()?;
@@ -180,19 +183,19 @@ pub fn relay_to(port: u16) -> io::Result<()> {
     relay::relay(&listener, port)
 }
 
-/// A peer that goes away is an error, not an end; a parent that does is the end.
+/// Makes this process die with its parent, and ignores `SIGPIPE` so that a closed peer is an ordinary error.
 pub fn depend() -> io::Result<()> {
     ignore_broken_pipes();
     set_parent_process_death_signal(Some(Signal::KILL))?;
     Ok(())
 }
 
-/// Tells the parent where to connect.
+/// Prints the listening port for the parent process.
 fn announce(port: u16) -> io::Result<()> {
     writeln!(io::stdout(), "{port}")
 }
 
-/// Listens on a port that the kernel chooses. Connections that are accepted send at once, as the listener is set to.
+/// Listens on an ephemeral loopback port. Accepted connections inherit `TCP_NODELAY` from the listener.
 fn listen() -> io::Result<(TcpListener, u16)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
@@ -204,7 +207,7 @@ fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// Appends events to an empty list, and waits for them for a bounded time.
+/// Waits up to `IDLE_SECONDS` for epoll events and appends them to `events`, which must be empty.
 fn wait(epoll: impl AsFd, events: &mut Vec<epoll::Event>) -> io::Result<()> {
     let bound = Timespec {
         tv_sec: IDLE_SECONDS as i64,

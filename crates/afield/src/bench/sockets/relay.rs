@@ -1,6 +1,8 @@
-//! A plain relay: for each connection it gets it makes one, and passes bytes both ways by `read` and `write`.
+//! A plain TCP relay. It opens one outgoing connection per incoming one and copies data both ways with `read`
+//! and `write`.
 //!
-//! One thread, edge-triggered. A direction holds at most one block, and reads no more before that is written.
+//! It uses one thread and edge-triggered epoll. Each direction buffers at most one block and reads no more
+//! until that block is written.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -11,18 +13,18 @@ use rustix::event::epoll;
 use super::server::{accept, is_for_later};
 use super::{BLOCK_BYTES, EVENTS, local, wait};
 
-/// Mark of the listener. The two sockets of pair N are 2N and 2N+1.
+/// Epoll token of the listener. The sockets of pair N have the tokens 2N and 2N+1.
 const LISTENER: u64 = u64::MAX;
 
-/// Bytes on their way from one socket of a pair to the other.
+/// Buffer and state of one direction of a relayed connection.
 struct Direction {
     block: Vec<u8>,
-    /// The part of the block that is still to be written.
+    /// Start of the unwritten range `from..to` of `block`.
     from: usize,
     to: usize,
-    /// There may be more to read, of which no event will tell.
+    /// Whether the source may have unread data for which no further epoll event will arrive.
     readable: bool,
-    /// The source has ended, and the other socket been told so.
+    /// Whether the source reached end of stream and the target was shut down for writing.
     ended: bool,
 }
 
@@ -37,7 +39,8 @@ impl Direction {
         }
     }
 
-    /// Passes on what can be. `closing`: the source's end has been seen, so that it is to be read up to it.
+    /// Copies data from `source` to `target` until either would block. `closing` means that the source
+    /// reported a hangup and must be read to end of stream.
     fn pass(&mut self, source: &mut TcpStream, target: &mut TcpStream, closing: bool) -> io::Result<()> {
         while !self.ended {
             while self.from < self.to {
@@ -58,7 +61,7 @@ impl Direction {
                 }
                 Ok(length) => {
                     (self.from, self.to) = (0, length);
-                    // A short read has emptied the socket; what comes next is told of.
+                    // A short read drained the socket, so new data will raise an event.
                     self.readable = length == self.block.len() || closing;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.readable = false,
@@ -72,9 +75,9 @@ impl Direction {
 
 struct Pair {
     sockets: [TcpStream; 2],
-    /// From the first to the second, and back.
+    /// State of the first-to-second and second-to-first directions.
     directions: [Direction; 2],
-    /// Which of the sockets have said that their peer sends no more.
+    /// For each socket, whether epoll has reported that its peer stopped sending.
     closing: [bool; 2],
 }
 
@@ -90,7 +93,7 @@ impl Pair {
     }
 }
 
-/// Relays whatever connects to the listener to a port of the same host, until nothing has come for a while.
+/// Relays connections from `listener` to the local `port` until the idle timeout expires.
 pub fn relay(listener: &TcpListener, port: u16) -> io::Result<()> {
     use epoll::EventFlags as Flags;
     listener.set_nonblocking(true)?;
@@ -127,11 +130,11 @@ pub fn relay(listener: &TcpListener, port: u16) -> io::Result<()> {
                 number += 1;
                 continue;
             }
-            // Else an event of a pair that has just ended.
+            // Skip stale events of a pair that was just removed.
             let Some(pair) = pairs.get_mut(&(mark / 2)) else {
                 continue;
             };
-            // One that fails ends alone, and its ends see that.
+            // An error closes only this pair, which both of its peers will notice.
             let failed = pair.handle((mark % 2) as usize, event.flags).is_err();
             if failed || pair.directions.iter().all(|direction| direction.ended) {
                 pairs.remove(&(mark / 2));

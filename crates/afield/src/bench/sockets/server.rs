@@ -1,4 +1,4 @@
-//! The servers.
+//! Servers for the socket benchmarks.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -10,26 +10,26 @@ use rustix::net::{Shutdown, SocketFlags};
 
 use super::{BLOCK_BYTES, END, EVENTS, IDLE, IDLE_SECONDS, REQUEST_BYTES, wait};
 
-/// Mark of the listener among the connections' numbers.
+/// Epoll token of the listener. Connections use their index as token.
 const LISTENER: u64 = u64::MAX;
 
-/// By which calls a server reads and writes: of those that do a lot of it, some have the one habit and some the other.
+/// The system calls that a server uses for I/O. Both styles are common in real servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Calls {
-    /// `read` and `write`.
+    /// Use `read` and `write`.
     OfFiles,
-    /// `recv` and `send`.
+    /// Use `recv` and `send`.
     OfSockets,
 }
 
 struct Connection {
     stream: TcpStream,
     request: [u8; REQUEST_BYTES],
-    /// Bytes of the request that are there.
+    /// Number of request bytes received so far.
     length: usize,
 }
 
-/// What follows from what a connection brought.
+/// The action to take after handling input on a connection.
 enum Next {
     More,
     Close,
@@ -45,7 +45,7 @@ impl Connection {
         }
     }
 
-    /// There is one request at a time, so its reply finds room.
+    /// Writes the reply. Only one request is in flight, so the reply always fits in the socket buffer.
     fn write(&mut self, calls: Calls) -> io::Result<()> {
         let written = match calls {
             Calls::OfFiles => rustix::io::write(&self.stream, &self.request)?,
@@ -76,7 +76,7 @@ impl Connection {
     }
 }
 
-/// Answers requests on any number of connections, from one thread, until one of them says that it is the end.
+/// Serves any number of connections from one thread until an `END` request arrives.
 pub fn serve(listener: &TcpListener, calls: Calls) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -114,23 +114,23 @@ pub fn serve(listener: &TcpListener, calls: Calls) -> io::Result<()> {
             match connection.answer(calls) {
                 Ok(Next::More) => {}
                 Ok(Next::End) => return Ok(()),
-                // What happens to a connection is not the server's affair.
+                // A failed connection does not stop the server.
                 Ok(Next::Close) | Err(_) => *place = None,
             }
         }
     }
 }
 
-/// The same, from a thread for each connection, by `recv` and `send`.
+/// Serves requests with one thread per connection, using `recv` and `send`, until an `END` request arrives.
 pub fn serve_by_threads(listener: &TcpListener) -> io::Result<()> {
     let is_over = AtomicBool::new(false);
     let answer = &|mut stream: TcpStream| {
         let mut request = [0; REQUEST_BYTES];
-        // What happens to a connection is not the server's affair.
+        // A failed connection does not stop the server.
         while stream.read_exact(&mut request).is_ok() {
             if request[0] == END[0] {
                 is_over.store(true, Ordering::Relaxed);
-                // Nobody is accepted any more.
+                // Wake and end the accept loop.
                 let _ = rustix::net::shutdown(listener, Shutdown::Both);
                 return;
             }
@@ -150,7 +150,7 @@ pub fn serve_by_threads(listener: &TcpListener) -> io::Result<()> {
     })
 }
 
-/// Whether a call on a non-blocking descriptor is just to be made again.
+/// Returns whether a failed call on a non-blocking descriptor should be retried.
 pub fn is_for_later(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -158,7 +158,7 @@ pub fn is_for_later(error: &io::Error) -> bool {
     )
 }
 
-/// Accepts a connection, non-blocking. `None` if there is none any more.
+/// Accepts a connection as a non-blocking socket. Returns `None` if none is pending.
 pub fn accept(listener: &TcpListener) -> io::Result<Option<TcpStream>> {
     match rustix::net::accept_with(listener, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC) {
         Ok(socket) => Ok(Some(socket.into())),
@@ -188,7 +188,7 @@ fn accept_one(listener: &TcpListener) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Accepts one connection and sends that many bytes on it by `write`, once it has been asked to by one.
+/// Accepts one connection, waits for a one-byte request, and sends `bytes` bytes using `write`.
 pub fn send(listener: &TcpListener, bytes: u64) -> io::Result<()> {
     let mut stream = accept_one(listener)?;
     stream.read_exact(&mut [0])?;
@@ -201,7 +201,7 @@ pub fn send(listener: &TcpListener, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Accepts one connection, reads that many bytes from it by `read`, and then says so by one.
+/// Accepts one connection, reads `bytes` bytes using `read`, and sends a one-byte acknowledgement.
 pub fn receive(listener: &TcpListener, bytes: u64) -> io::Result<()> {
     let mut stream = accept_one(listener)?;
     let mut block = vec![0; BLOCK_BYTES];
@@ -215,7 +215,7 @@ pub fn receive(listener: &TcpListener, bytes: u64) -> io::Result<()> {
     stream.write_all(&[1])
 }
 
-/// Accepts one connection and sends everything back, until its end.
+/// Accepts one connection and echoes it until end of stream.
 pub fn echo(listener: &TcpListener) -> io::Result<()> {
     let mut stream = accept_one(listener)?;
     let mut block = vec![0; BLOCK_BYTES];

@@ -1,4 +1,4 @@
-//! A part of the CPUs for a group of processes, by the kernel's cgroups: a machine of many small ones.
+//! CPU limits through cgroups, used to simulate several small machines on one host.
 
 use std::ffi::OsString;
 use std::fs;
@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use crate::failure::Failure;
 
-/// After so long the group may compute again; short, so that nobody stands still for long.
+/// The cgroup CPU bandwidth period. It is short so that no process is throttled for long.
 const PERIOD_US: f64 = 10_000.0;
 
-/// Longest wait for the group's last processes to end.
+/// Number of attempts to remove a cgroup while its last processes exit, and the interval between them.
 const ENDS: (u32, Duration) = (200, Duration::from_millis(10));
 
-/// Where such groups can be made, how a limit is written there, and ten times the usual weight, by which a group has its part on a busy machine, too.
+/// Candidate cgroup hierarchies: mount point, quota file, and weight file with its value. The weight is ten
+/// times the default, so that a group gets its quota even on a busy machine.
 const HIERARCHIES: [(&str, &str, [&str; 2]); 3] = [
     ("/sys/fs/cgroup/cpu", "cpu.cfs_quota_us", ["cpu.shares", "10240"]),
     (
@@ -26,11 +27,11 @@ const HIERARCHIES: [(&str, &str, [&str; 2]); 3] = [
     ("/sys/fs/cgroup", "cpu.max", ["cpu.weight", "1000"]),
 ];
 
-/// A group, which is removed when this is dropped.
+/// A CPU-limited cgroup that is removed on drop.
 pub struct Limit(PathBuf);
 
 impl Limit {
-    /// A group that has `cpus` of a CPU.
+    /// Creates a cgroup limited to `cpus` CPUs, which may be fractional.
     pub fn new(name: &str, cpus: f64) -> Result<Self, Failure> {
         let why = |error: io::Error| {
             Failure::own(format!(
@@ -65,7 +66,7 @@ impl Limit {
         Ok(limit)
     }
 
-    /// A command that runs within it, with all that it starts.
+    /// Wraps a command line so that the command and its descendants run in this cgroup.
     pub fn around(&self, words: &[OsString]) -> Vec<OsString> {
         let enter = "echo $$ > \"$0\" && exec \"$@\"";
         let mut all: Vec<OsString> = ["sh", "-c", enter].map(Into::into).into();
@@ -77,7 +78,7 @@ impl Limit {
 
 impl Drop for Limit {
     fn drop(&mut self) {
-        // An empty group that is left does no harm.
+        // A leftover empty cgroup is harmless.
         for _ in 0..ENDS.0 {
             if fs::remove_dir(&self.0).is_ok() {
                 return;

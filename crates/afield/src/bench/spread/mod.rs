@@ -1,6 +1,8 @@
-//! What more nodes bring: a build, which computes, and calls that home makes, on nodes that have a part of a CPU each.
+//! Benchmarks how a CPU-bound build and the forwarded system call rate scale with the number of nodes. Each
+//! node gets a fraction of a CPU.
 //!
-//! The floor of a build is native `make` with as much CPU as home and nodes have together. distcc and icecc build on the same machines, if they are installed.
+//! The baseline for the build is native `make` with the combined CPU of home and the nodes. distcc and icecc,
+//! if installed, build on the same simulated machines.
 
 mod limit;
 mod peers;
@@ -21,35 +23,36 @@ use crate::sys;
 pub use limit::Limit;
 use peers::Peer;
 
-/// Nodes in each round.
+/// Number of nodes in each benchmark round.
 const ROUNDS: [usize; 3] = [1, 2, 4];
 
-/// What each node has of a CPU.
+/// Fraction of a CPU given to each node.
 const NODE_CPUS: f64 = 0.25;
 
-/// What home has. With much less it would stand still for most of the time, and answer nobody: no real machine does that.
+/// Fraction of a CPU given to home. With much less, home would be throttled and unresponsive most of the
+/// time, unlike any real machine.
 const HOME_CPUS: f64 = 0.9;
 
-/// Functions in each source file of the project: most of a second of CPU time.
+/// Number of functions per source file, which makes each file take almost a second of CPU time to compile.
 const FUNCTIONS: usize = 100;
 
-/// Programs on each node that make calls at home all the time.
+/// Number of processes per node that continuously make forwarded system calls.
 const CALLERS: usize = 6;
 
-/// A line of the table: medians.
+/// One result row: the medians for one node count.
 #[derive(Debug, Serialize)]
 struct Figure {
     nodes: usize,
-    /// Seconds of `make` with as much CPU on one machine.
+    /// Build time in seconds of native `make` with the same total CPU.
     native: f64,
     afield: f64,
     distcc: Option<f64>,
     icecc: Option<f64>,
-    /// Calls that home makes in a second for programs on all nodes.
+    /// Forwarded system calls per second, summed over all nodes.
     calls: f64,
 }
 
-/// Measures and prints.
+/// Runs the scaling benchmark and prints the results.
 pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
     let (runs, json) = (options.runs, options.json);
     let rounds = options
@@ -67,7 +70,7 @@ pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
     }
     let bench = Bench::new(line, most, options.files as usize)?;
     let mut figures = Vec::new();
-    // What programs need is learned, and what is read is kept, by a first build.
+    // A warm-up build records the programs' profiles and fills the nodes' caches.
     bench.build(&bench.spread(bench.names.len())?)?;
     for nodes in rounds {
         let figure = bench.measure(nodes, runs)?;
@@ -95,12 +98,12 @@ pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Home, all nodes and a project.
+/// The benchmark fixture: home, all nodes, and the project to build.
 struct Bench {
     project: Project,
     far: Far,
     names: Vec<String>,
-    /// Home's, and each node's.
+    /// CPU limits: first home's, then one per node.
     limits: Vec<Limit>,
 }
 
@@ -159,7 +162,8 @@ impl Bench {
         })
     }
 
-    /// A build with one program more than there are machines, so that none waits for its next one.
+    /// Returns a `make` command line with one more job than there are machines, so that no machine idles
+    /// between jobs.
     fn make(&self, nodes: usize, more: &[OsString]) -> Vec<OsString> {
         let mut words = program(["make", "-s", "-C"]);
         words.push(self.project.directory().into());
@@ -168,7 +172,7 @@ impl Bench {
         words
     }
 
-    /// The same, spread.
+    /// Returns the command line that runs `make` with `--spread` over the first `nodes` nodes.
     fn spread(&self, nodes: usize) -> Result<Vec<OsString>, Failure> {
         let mut words = vec![own_program()?];
         words.extend(program([
@@ -182,7 +186,7 @@ impl Bench {
         Ok(self.limits[0].around(&words))
     }
 
-    /// Seconds that a build takes from the beginning.
+    /// Returns the duration of a clean build in seconds.
     fn build(&self, words: &[OsString]) -> Result<f64, Failure> {
         self.project.clean().map_err(Failure::own)?;
         let mut command = command(words);
@@ -195,7 +199,7 @@ impl Bench {
         }
     }
 
-    /// Calls that home makes in a second for programs on so many nodes.
+    /// Measures the total forwarded system calls per second from `nodes` nodes.
     fn calls(&self, nodes: usize) -> Result<f64, Failure> {
         let call = |name: &String| -> Result<f64, Failure> {
             let mut words = vec![own_program()?];

@@ -1,6 +1,7 @@
-//! What else builds on several machines: a daemon for each node, and home, which preprocesses and compiles as well.
+//! distcc and icecc setups for comparison. Each node runs a daemon, and home both preprocesses and compiles.
 //!
-//! distcc reaches its nodes over the same delay as afield. icecc has machines with addresses of their own, in network namespaces, without any delay.
+//! distcc reaches its nodes with the same delay as afield. icecc's machines are network namespaces with
+//! separate addresses and no delay.
 
 use std::ffi::OsString;
 use std::fs;
@@ -19,19 +20,19 @@ use crate::bench::far::Program;
 use crate::bench::{command, program};
 use crate::failure::Failure;
 
-/// Longest wait for a daemon to listen, and for icecc's first compilation, before which it packs the compiler.
+/// Timeout for a distcc daemon to start listening, and for the icecc daemons to find their scheduler.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Longest wait for a daemon to end by itself.
+/// Time that a daemon is given to exit after `SIGTERM`.
 const END_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Programs on each machine at a time.
+/// Number of concurrent compile jobs per machine.
 const JOBS: usize = 2;
 
-/// The user as whom icecc's daemons run, and its number on all usual systems.
+/// Name and conventional uid of the user that icecc's daemons run as.
 const NOBODY: (&str, u32) = ("nobody", 65_534);
 
-/// Such a program.
+/// A distributed compiler that afield is compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
     Distcc,
@@ -42,7 +43,7 @@ struct Daemon(Child);
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It ends the processes that it has made for its jobs, which it could not if it was killed at once.
+        // Send SIGTERM first so that the daemon can terminate its worker processes.
         let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let deadline = Instant::now() + END_TIME_MAX;
         while matches!(self.0.try_wait(), Ok(None)) && Instant::now() < deadline {
@@ -53,31 +54,31 @@ impl Drop for Daemon {
     }
 }
 
-/// Its daemons, which end when this is dropped, in the order of the fields.
+/// A running distcc or icecc cluster. It is torn down on drop, in field order.
 #[derive(Default)]
 pub struct Farm {
-    /// What `make` is told besides.
+    /// Extra arguments for `make`.
     pub words: Vec<OsString>,
-    /// What comes before `make`.
+    /// Command prefix for `make`, used to enter home's network namespace.
     pub within: Vec<OsString>,
     daemons: Vec<Daemon>,
     _relays: Vec<Program>,
     network: Option<Network>,
-    /// What the daemons keep.
+    /// The daemons' state directory.
     _directory: Option<Directory>,
 }
 
-/// A directory that is removed when this is dropped.
+/// A directory that is removed on drop.
 struct Directory(PathBuf);
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // One that is left among temporary files does no harm.
+        // A leftover temporary directory is harmless.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// A port that is free now, and for which nobody else asks by number.
+/// Returns a currently free ephemeral port, which other programs do not bind explicitly.
 fn free_port() -> Result<u16, Failure> {
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
     Ok(free.map_err(Failure::own)?.port())
@@ -95,7 +96,7 @@ fn await_listener(port: u16, what: &str) -> Result<(), Failure> {
 }
 
 impl Peer {
-    /// Whether its programs are there.
+    /// Returns whether this distributed compiler is installed.
     pub fn is_there(self) -> bool {
         let runs = |name| {
             let mut command = Command::new(name);
@@ -111,7 +112,7 @@ impl Peer {
         }
     }
 
-    /// Starts it on home and nodes with these limits.
+    /// Starts this compiler's daemons under the CPU limits of home and the nodes.
     pub fn start(self, home: &Limit, nodes: &[Limit], line: Line) -> Result<Farm, Failure> {
         match self {
             Self::Distcc => start_distcc(nodes, line),
@@ -153,11 +154,12 @@ fn start_distcc(nodes: &[Limit], line: Line) -> Result<Farm, Failure> {
     })
 }
 
-/// Machines with addresses of their own, and a network between them: icecc compiles at home what is to go to an address of the same machine.
+/// Bridged network namespaces, one per simulated machine. They are needed because icecc compiles locally if
+/// the target address belongs to the same machine.
 struct Network(Vec<String>);
 
 impl Network {
-    /// Home's, which has the address [`address`](Self::address)`(0)`, and those of so many nodes.
+    /// Creates namespaces for home, which gets [`address`](Self::address)`(0)`, and for `nodes` nodes.
     fn new(nodes: usize) -> Result<Self, Failure> {
         let name = |number| format!("afield-bench-{}-{number}", std::process::id());
         let network = Self((0..=nodes).map(name).collect());
@@ -186,12 +188,12 @@ impl Network {
         Ok(network)
     }
 
-    /// One that no machine outside has.
+    /// Returns the address of machine `number`, from the range reserved for benchmarking.
     fn address(number: usize) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, 0, number as u8 + 1)
     }
 
-    /// A command on one of the machines.
+    /// Wraps a command line so that it runs in the namespace of machine `number`.
     fn on(&self, number: usize, words: &[&str]) -> Vec<OsString> {
         let mut all = program(["ip", "netns", "exec"]);
         all.push((&self.0[number]).into());
@@ -233,7 +235,7 @@ fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
     let daemons = &mut farm.daemons;
     let mut start = |limit: &Limit, words: Vec<OsString>, socket: &PathBuf| {
         let mut command = command(&limit.around(&words));
-        // Otherwise all of them have the same one.
+        // By default all daemons would use the same socket path.
         command.env("ICECC_TEST_SOCKET", socket).stderr(Stdio::null());
         daemons.push(Daemon(command.spawn().map_err(Failure::own)?));
         Ok::<_, Failure>(())
@@ -259,7 +261,7 @@ fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
             number,
             &["iceccd", "-u", NOBODY.0, "-n", "afield-bench", "-s", &address],
         );
-        // Its log tells when it has found the scheduler.
+        // The verbose log shows when the daemon has found the scheduler.
         words.extend(["-vv".into(), "-N".into(), format!("machine{number}").into()]);
         words.extend([
             "-m".into(),
@@ -273,7 +275,8 @@ fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
     farm.within = network.on(0, &[]);
     farm.words = vec!["CC=icecc cc".into(), OsString::from("ICECC_TEST_SOCKET=")];
     farm.words[1].push(socket(0));
-    // Before its first compilation it packs the compiler, and nodes find the scheduler meanwhile.
+    // Warm up: wait for the daemons to find the scheduler, then compile once, since icecc packages the
+    // compiler on first use.
     fs::write(directory.join("first.c"), "int first;\n").map_err(Failure::own)?;
     let deadline = Instant::now() + START_TIME_MAX;
     let log = |number: usize| fs::read_to_string(directory.join(format!("{number}.log"))).unwrap_or_default();

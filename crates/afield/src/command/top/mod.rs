@@ -1,6 +1,7 @@
-//! `afield top`: nodes with their load, and the processes on them.
+//! `afield top`: a live view of the nodes, their load and their processes.
 //!
-//! [`model`] is what is shown, [`view`] draws it; here are keys, and the thread that asks the agent.
+//! [`model`] holds the displayed state and [`view`] draws it. This module handles keys and runs the thread
+//! that polls the agent.
 
 mod model;
 mod view;
@@ -21,16 +22,16 @@ use crate::config::{Options, Settings, Target};
 use crate::failure::{Failure, plain};
 use model::{Asking, Model, Sample};
 
-/// Between two looks at nodes.
+/// Interval between samples of nodes and processes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Longest wait for nodes in one look.
+/// Timeout for the nodes' replies in one sample.
 const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Between two looks whether there is something new, while no key comes.
+/// Maximum time to wait for a key before checking for a new sample.
 const KEY_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Shows nodes and processes until the user has seen enough.
+/// Displays nodes and processes until the user quits.
 pub fn top(options: &Options) -> Result<u8, Failure> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::own(
@@ -60,16 +61,16 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Moves processes while others are shown.
+/// Runs process moves on background threads so that the display keeps updating.
 struct Movers {
     runtime: RuntimeDir,
     options: Options,
-    /// What has become of a move is said here.
+    /// Channel to the display. The outcome of a move is sent as an `Err` status message.
     samples: SyncSender<Result<Sample, String>>,
 }
 
 impl Movers {
-    /// Begins to move a process; says so, or why it does not.
+    /// Starts moving a process to the node `name`, and returns a status or error message.
     fn begin(&self, pid: u32, name: &str) -> String {
         let target = Settings::load(&self.options).and_then(|mut settings| {
             name.clone_into(&mut settings.on.value);
@@ -77,7 +78,7 @@ impl Movers {
         });
         let place = match target {
             Ok(Target::Home) => None,
-            // Of several that a command gives, the first.
+            // If a launch command provides several instances, use the first.
             Ok(Target::Node(place) | Target::Any(place, _)) => Some(place),
             Err(error) => return error.to_string(),
         };
@@ -89,7 +90,7 @@ impl Movers {
                 Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
                 Err(error) => format!("process {pid} stays where it is: {error}"),
             };
-            // The user may have seen enough.
+            // The user may have quit already.
             let _ = samples.send(Err(text));
         };
         match std::thread::Builder::new().name("move".to_owned()).spawn(work) {
@@ -99,13 +100,13 @@ impl Movers {
     }
 }
 
-/// Asks the agent again and again, as long as somebody wants to know.
+/// Polls the agent periodically until the receiver of `samples` is dropped.
 fn ask(runtime: &RuntimeDir, places: &[(Place, String)], samples: &SyncSender<Result<Sample, String>>) {
     loop {
         let began = Instant::now();
         let sample = client::ps(runtime).and_then(|processes| {
             let mut places = places.to_vec();
-            // It is there if it is used, and not started for being looked at.
+            // Include the embedded node only if it is in use, since querying it would start it.
             if processes.iter().any(|process| process.node == "embedded") {
                 places.push((Place::Embedded, "embedded".to_owned()));
             }
@@ -161,7 +162,7 @@ fn is_control(key: KeyEvent, letter: char) -> bool {
     key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char(letter)
 }
 
-/// Does what the terminal does for Ctrl-Z where nobody reads the keys themselves.
+/// Suspends the process group for Ctrl-Z, which the terminal does not do in raw mode.
 fn suspend(terminal: &mut ratatui::DefaultTerminal) -> io::Result<()> {
     terminal.show_cursor()?;
     ratatui::restore();
@@ -170,7 +171,7 @@ fn suspend(terminal: &mut ratatui::DefaultTerminal) -> io::Result<()> {
     Ok(())
 }
 
-/// Does what a key says. False: that was all.
+/// Handles a key press. Returns `false` to quit.
 fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
     if is_control(key, 'c') {
         return false;

@@ -1,4 +1,4 @@
-//! What `afield top` shows: processes with what they use now, in an order, with one selected.
+//! The state of `afield top`: processes with their current resource usage, the sort order and the selection.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use afield_home::agent::client::{Process, State};
 use afield_home::agent::load::NodeState;
 
-/// What the agent has said at a time.
+/// A snapshot of nodes and processes from the agent.
 #[derive(Debug)]
 pub struct Sample {
     pub at: Instant,
@@ -14,23 +14,23 @@ pub struct Sample {
     pub processes: Vec<Process>,
 }
 
-/// A process as it is shown.
+/// One row of the process table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Row {
     pub pid: u32,
     pub node: String,
     pub is_stopped: bool,
-    /// CPUs that it uses; `None` until it was seen twice.
+    /// CPU usage, in CPUs. `None` until the process has appeared in two samples.
     pub cpus: Option<f64>,
-    /// Bytes of memory.
+    /// Resident memory in bytes.
     pub memory: Option<u64>,
-    /// Waits for home in a second.
+    /// Round trips to home per second.
     pub trips: Option<f64>,
     pub started_ms: u64,
     pub command: String,
 }
 
-/// By what processes are sorted.
+/// The sort column of the process table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Sort {
     #[default]
@@ -43,7 +43,7 @@ pub enum Sort {
 }
 
 impl Sort {
-    /// The next one, in the order of the columns.
+    /// Returns the next sort column, wrapping around.
     pub fn next(self) -> Self {
         match self {
             Self::Cpu => Self::Memory,
@@ -56,22 +56,22 @@ impl Sort {
     }
 }
 
-/// What the next keys are for.
+/// The input mode, which determines how keys are interpreted.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Asking {
     #[default]
     Nothing,
-    /// The filter's text.
+    /// Editing the filter text.
     Filter,
-    /// Which signal this process is to get.
+    /// Choosing a signal to send to this pid.
     Signal(u32),
-    /// To which node this process is to be moved: what has been typed of its name.
+    /// Entering the node to move a process to: the pid and the name typed so far.
     Target(u32, String),
-    /// Reading why a process waits: the text, and lines that are scrolled away.
+    /// Viewing `afield explain` output: the text and the scroll offset in lines.
     Explained(String, u16),
 }
 
-/// A process when it was seen last.
+/// A process's counters in the previous sample, used to compute rates.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     at: Instant,
@@ -85,17 +85,17 @@ pub struct Model {
     rows: Vec<Row>,
     seen: HashMap<u32, Seen>,
     pub sort: Sort,
-    /// Only processes whose node or command has this text.
+    /// Filter text. Only processes whose node or command contains it are shown.
     pub filter: String,
-    /// By its pid, so that it stays selected wherever it goes.
+    /// The selected process. Stored as a pid so that the selection survives reordering.
     pub selected: Option<u32>,
     pub asking: Asking,
-    /// Something that went wrong.
+    /// Status or error message shown in the footer.
     pub message: String,
 }
 
 impl Model {
-    /// Takes what the agent says now.
+    /// Updates the rows and their rates from a new sample.
     pub fn update(&mut self, sample: Sample) {
         let uses: HashMap<u32, _> = sample
             .nodes
@@ -136,17 +136,17 @@ impl Model {
         self.nodes = sample.nodes;
     }
 
-    /// Something that the user should know; it stands there until the next key.
+    /// Shows a message in the footer until the next key press.
     pub fn say(&mut self, text: String) {
         self.message = text;
     }
 
-    /// All processes.
+    /// Returns the number of processes, ignoring the filter.
     pub fn count(&self) -> usize {
         self.rows.len()
     }
 
-    /// Those that the filter leaves, in order. One of them is selected, if there are any.
+    /// Returns the filtered and sorted rows, and ensures that one of them, if any, is selected.
     pub fn shown(&mut self) -> Vec<Row> {
         let filter = self.filter.to_lowercase();
         let fits = |row: &&Row| {
@@ -173,7 +173,7 @@ impl Model {
         rows
     }
 
-    /// Selects another process, so many lines below.
+    /// Moves the selection down by `lines`, or up if negative.
     pub fn step(&mut self, lines: isize) {
         let rows = self.shown();
         let now = rows.iter().position(|row| Some(row.pid) == self.selected);
@@ -191,7 +191,7 @@ pub mod tests {
     use afield_link::control::{GuestUse, Load, Openness};
     use std::time::Duration;
 
-    /// Two processes on a node; each sample a second later than the one before.
+    /// Returns a sample of two processes on one node, taken `second` seconds after `began`.
     pub fn sample(second: u64, began: Instant) -> Sample {
         let process = |pid: u32, command: &str, trips| Process {
             pid,

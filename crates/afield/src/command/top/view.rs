@@ -1,4 +1,4 @@
-//! How `afield top` looks. Without colours: what stands out is bold or reversed, which every terminal has.
+//! Rendering of `afield top`. It uses no colours, only bold and reverse video, which every terminal supports.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -11,13 +11,13 @@ use crate::command::links::{bytes, span};
 use crate::command::nodes::{free_cpus, relative_speed, state_of};
 use afield_home::agent::load::NodeState;
 
-/// Columns of a node's bar.
+/// Width of a node's load bar, in columns.
 const BAR: usize = 20;
 
-/// Draws everything anew; what is as it was is not written to the terminal.
+/// Redraws the whole frame. Unchanged cells are not written to the terminal.
 pub fn draw(frame: &mut Frame<'_>, model: &mut Model) {
     let area = frame.area();
-    // Processes are what most of the screen is for.
+    // Reserve most of the screen for processes.
     let nodes = (model.nodes.len() as u16).min(area.height / 3);
     let [title, above, below, keys] = Layout::vertical([
         Constraint::Length(1),
@@ -78,7 +78,7 @@ fn node_line(node: &NodeState, name_width: usize) -> String {
         Err(why) => return format!("{name:<name_width$} unreachable: {why}"),
         Ok(load) => load,
     };
-    // What this home uses, and what others do.
+    // The bar shows this home's usage, then other load.
     let cells = |cpus: f64| (cpus / f64::from(load.cpus.max(1)) * BAR as f64).round() as usize;
     let ours = cells(f64::from(load.guests)).min(BAR);
     let others = cells(load.busy).min(BAR - ours);
@@ -195,7 +195,7 @@ mod tests {
         model.asking = Asking::Explained("because".to_owned(), 0);
         terminal.draw(|frame| draw(frame, &mut model)).unwrap();
         assert!(terminal.backend().to_string().contains("│because"));
-        // Whatever the size.
+        // Drawing must work at any terminal size.
         for (columns, rows) in [(1, 1), (10, 3), (300, 2)] {
             let mut terminal = Terminal::new(TestBackend::new(columns, rows)).unwrap();
             terminal.draw(|frame| draw(frame, &mut model)).unwrap();
