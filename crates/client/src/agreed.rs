@@ -1,4 +1,4 @@
-//! A lock that several authorities agree on, so that none of them is needed.
+//! A lock granted by a majority of lock servers, so that no server is a single point of failure.
 
 use std::time::{Duration, Instant};
 
@@ -9,31 +9,31 @@ use rustix::io::retry_on_intr;
 
 use crate::{Error, Hub, LockOptions, Reply};
 
-/// What has happened to a lock, or beside it.
+/// An event that occurs while acquiring or holding a majority lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// It is held, with this fencing number.
+    /// The lock was acquired, with this fencing token.
     Granted(u64),
-    /// Somebody else wants it.
+    /// Another client is waiting for the lock.
     Wanted,
-    /// Another connection has something to say.
+    /// The caller's additional connection is readable.
     Other,
 }
 
-/// A lock of several authorities, held until this value is dropped.
+/// A lock granted by a majority of lock servers. It is released on drop.
 #[derive(Debug)]
 pub struct AgreedLock {
     agreement: Agreement,
-    /// Connections to them; none to one that cannot be reached.
+    /// The connection to each lock server, or `None` if that server is unreachable.
     hubs: Vec<Option<Hub>>,
     begun: Instant,
     token: u64,
-    /// Somebody wanted it before it was held.
+    /// Whether another client asked for the lock while it was still being acquired.
     is_wanted: bool,
 }
 
 impl AgreedLock {
-    /// Waits for the lock at all authorities that can be reached. The order has to be the same for all participants.
+    /// Acquires the lock on all reachable servers. All participants must list `hubs` in the same order.
     pub fn take(hubs: Vec<Result<Hub, Error>>, name: &str, options: &LockOptions) -> Result<Self, Error> {
         Self::take_on(
             hubs,
@@ -67,12 +67,12 @@ impl AgreedLock {
         Ok(lock)
     }
 
-    /// The fencing number: higher than that of whoever had the lock before.
+    /// Returns the fencing token, which is higher than that of any previous holder.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Waits until fewer than a majority give the lock.
+    /// Blocks until the lock is no longer held on a majority of the servers.
     pub fn wait_until_lost(mut self) -> Error {
         loop {
             if let Err(error) = self.next(None) {
@@ -81,7 +81,8 @@ impl AgreedLock {
         }
     }
 
-    /// Does what there is to do until something has happened to the lock, or another connection has something to say. Fails when it is not held any more.
+    /// Drives the protocol until a lock event occurs or `other` becomes readable. Fails if the lock is lost
+    /// or cannot be acquired.
     pub(crate) fn next(&mut self, other: Option<&Hub>) -> Result<Event, Error> {
         if self.token > 0 && std::mem::take(&mut self.is_wanted) {
             return Ok(Event::Wanted);
@@ -107,7 +108,7 @@ impl AgreedLock {
         }
     }
 
-    /// Waits until an authority says something. True if the other connection does.
+    /// Waits for and handles messages from the lock servers. Returns `true` if `other` is readable.
     fn listen(&mut self, other: Option<&Hub>) -> Result<bool, Error> {
         let open = self.hubs.iter().enumerate();
         let open: Vec<_> = open
@@ -146,7 +147,7 @@ impl AgreedLock {
     }
 }
 
-/// True if the lock is held under this fencing number: a majority of its authorities says so.
+/// Returns whether a majority of the lock servers confirm that the lock is held with this fencing token.
 pub fn is_held(hubs: Vec<Result<Hub, Error>>, name: &str, token: u64) -> Result<bool, Error> {
     let (all, majority) = (hubs.len(), hubs.len() / 2 + 1);
     let line = LineWriter::new("holds").word(name).value("token", token).finish();

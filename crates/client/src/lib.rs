@@ -1,4 +1,5 @@
-//! Locks, mailboxes and names of [afield](https://github.com/afield/afield) for Rust programs, at home and afield alike.
+//! A Rust client for the locks, mailboxes and service registry of [afield](https://github.com/afield/afield).
+//! It works the same at home and on a node.
 //!
 //! ```no_run
 //! use afield_client::{Hub, LockOptions};
@@ -16,7 +17,8 @@
 //! # }
 //! ```
 //!
-//! A home's agent has to run: `afield agent start` starts one if there is none. What a program holds goes with its connection.
+//! Home's agent must be running; `afield agent start` starts it if needed. Everything that a program holds is
+//! released when its connection closes.
 
 mod agreed;
 mod lock;
@@ -44,37 +46,37 @@ pub use mailbox::{Delivery, Mailbox, Message, SendOptions};
 pub use names::{Service, Wanted};
 pub use token::{TokenLock, keep};
 
-/// Why a request came to nothing.
+/// The error of a failed request.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// Nobody listens.
+    /// No agent is listening on the socket.
     #[error("no agent is running ({}): start one with `afield agent start`", path.display())]
     NoAgent {
-        /// The socket.
+        /// Path of the agent's socket.
         path: PathBuf,
     },
-    /// The agent has ended, or the connection was given up.
+    /// The agent exited or the connection was closed.
     #[error("the connection to the agent has ended")]
     Closed,
-    /// The socket failed.
+    /// An I/O or protocol error occurred on the connection.
     #[error("agent: {0}")]
     Io(#[from] io::Error),
-    /// The agent refuses the request.
+    /// The agent refused the request, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// The time was up.
+    /// The request timed out.
     #[error("timed out")]
     TimedOut,
     /// The mailbox is full.
     #[error("the mailbox is full")]
     Full,
-    /// A message was for a waiting receiver only, and there is none.
+    /// A direct message was sent while no receiver was waiting.
     #[error("the mailbox has no receiver")]
     NobodyReceives,
-    /// Whoever had the message has ended without answering, or cannot be reached. It may have done what it was asked for.
+    /// The receiver exited without replying or became unreachable. It may have processed the message.
     #[error("the receiver ended without an answer, or cannot be reached")]
     ReceiverGone,
-    /// There is no such service.
+    /// No service matches. Contains the other versions registered under the name, if any.
     #[error("there is no such service{}", others(.0))]
     NoService(Vec<String>),
 }
@@ -95,28 +97,29 @@ impl From<Errno> for Error {
     }
 }
 
-/// A message of the agent's.
+/// A message received from the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     line: String,
-    /// What follows its line.
+    /// The payload that follows the header line.
     pub body: Vec<u8>,
 }
 
 impl Reply {
-    /// Its line.
+    /// Returns the header line.
     pub fn line(&self) -> Line<'_> {
         Line::new(&self.line)
     }
 
-    /// The body's lines.
+    /// Parses the body as a sequence of protocol lines.
     pub fn lines(&self) -> impl Iterator<Item = Line<'_>> {
         let text = std::str::from_utf8(&self.body).unwrap_or_default();
         text.lines().map(Line::new)
     }
 }
 
-/// The directory where agent and programs meet: `AFIELD_RUNTIME_DIR`, `$XDG_RUNTIME_DIR/afield`, or `/tmp/afield-UID`.
+/// Returns the directory of the agent's sockets: `AFIELD_RUNTIME_DIR`, `$XDG_RUNTIME_DIR/afield`, or
+/// `/tmp/afield-UID`.
 pub fn runtime_directory() -> PathBuf {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     if let Some(path) = set("AFIELD_RUNTIME_DIR") {
@@ -142,7 +145,7 @@ impl Hub {
         Self::connect_in(&runtime_directory())
     }
 
-    /// Connects to the agent of a directory.
+    /// Connects to the agent whose runtime directory is `directory`.
     pub fn connect_in(directory: &Path) -> Result<Self, Error> {
         let path = directory.join("hub.sock");
         let address = SocketAddrUnix::new(&path)?;
@@ -160,7 +163,7 @@ impl Hub {
         Ok(Self::over(socket))
     }
 
-    /// Uses a connected `SOCK_SEQPACKET` socket that leads to an agent.
+    /// Wraps a `SOCK_SEQPACKET` socket that is already connected to an agent.
     pub fn over(socket: OwnedFd) -> Self {
         Self {
             socket,
@@ -169,7 +172,7 @@ impl Hub {
         }
     }
 
-    /// Sends a request.
+    /// Sends a request without waiting for the reply.
     pub fn send(&self, line: &str, body: &[u8]) -> Result<(), Error> {
         let (first, with_it) = first_packet(line, body);
         self.send_packet(&[IoSlice::new(&first), IoSlice::new(&body[..with_it])])?;
@@ -190,7 +193,7 @@ impl Hub {
         }
     }
 
-    /// Waits for the next message of the agent's. `Error::Refused` is one, too.
+    /// Waits for the next message from the agent. An `error` message is returned as `Error::Refused`.
     pub fn receive(&mut self) -> Result<Reply, Error> {
         loop {
             let count = match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::empty()) {
@@ -209,7 +212,7 @@ impl Hub {
         }
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request and waits for the reply.
     pub fn ask(&mut self, line: &str, body: &[u8]) -> Result<Reply, Error> {
         self.send(line, body)?;
         self.receive()
@@ -222,12 +225,12 @@ impl AsFd for Hub {
     }
 }
 
-/// A time limit as requests have it.
+/// Converts a timeout to the fractional seconds used in requests.
 fn seconds(limit: Option<Duration>) -> Option<f64> {
     limit.map(|limit| limit.as_secs_f64())
 }
 
-/// What cannot be an answer to the request.
+/// Returns the error for a reply that does not match its request.
 fn unexpected(reply: &Reply) -> Error {
     Error::Io(io::Error::other(format!(
         "unexpected answer `{}`",

@@ -1,17 +1,17 @@
-//! Locks.
+//! Named locks granted by a single agent.
 
 use std::time::Duration;
 
 use crate::{Error, Hub, LineWriter, seconds, unexpected};
 
-/// How a lock is to be held.
+/// Options for acquiring a lock.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LockOptions {
-    /// Together with others who share it.
+    /// Whether to take a shared lock instead of an exclusive one.
     pub shared: bool,
-    /// How long to wait; `None`: for ever.
+    /// Timeout for acquiring the lock. `None` waits forever.
     pub wait: Option<Duration>,
-    /// How long it is kept for a program whose machine is cut off.
+    /// How long the holder retains the lock while its machine is unreachable.
     pub lease: Option<Duration>,
 }
 
@@ -24,7 +24,7 @@ pub struct Lock {
 }
 
 impl Hub {
-    /// Waits for a lock, which the connection then has.
+    /// Acquires a lock, which takes ownership of this connection.
     pub fn lock(mut self, name: &str, options: &LockOptions) -> Result<Lock, Error> {
         let token = self.take_lock(name, options)?;
         Ok(Lock {
@@ -34,7 +34,7 @@ impl Hub {
         })
     }
 
-    /// Does something under a lock, and gives it back; with its fencing number.
+    /// Acquires a lock, calls `work` with its fencing token, and releases the lock.
     pub fn with_lock<T>(
         &mut self,
         name: &str,
@@ -48,7 +48,7 @@ impl Hub {
         match reply.line().verb() {
             "ok" => Ok(result),
             "lost" => {
-                // The request itself is answered, too.
+                // `lost` is a notification, so the reply to `unlock` is still to be read.
                 let _ = self.receive();
                 Err(lost(name))
             }
@@ -72,13 +72,14 @@ impl Hub {
 }
 
 impl Lock {
-    /// The fencing number: higher than that of whoever had the lock before. What the lock protects can refuse a write whose number is lower than one that it
-    /// has seen.
+    /// Returns the fencing token, which is higher than that of any previous holder. The protected resource
+    /// can reject writes with a token lower than one it has already seen.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Waits until the lock is lost: this machine was cut off for longer than the lease, or the agent has ended.
+    /// Blocks until the lock is lost, because this machine was unreachable for longer than the lease or the
+    /// agent exited.
     pub fn wait_until_lost(&mut self) -> Error {
         match self.hub.receive() {
             Ok(_) => Error::Refused(format!("{} was revoked: this machine was cut off", self.name)),
@@ -86,12 +87,13 @@ impl Lock {
         }
     }
 
-    /// The connection, with which the lock goes: whoever has a copy of the descriptor holds it, too.
+    /// Returns the connection that owns the lock. Any process with a copy of its descriptor also holds the
+    /// lock.
     pub fn connection(&self) -> &Hub {
         &self.hub
     }
 
-    /// Gives it back, and the connection for something else.
+    /// Releases the lock and returns the connection for reuse.
     pub fn release(mut self) -> Result<Hub, Error> {
         let line = LineWriter::new("unlock").word(&self.name).finish();
         self.hub.ask(&line, &[])?;

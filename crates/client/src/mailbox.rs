@@ -1,56 +1,56 @@
-//! Mailboxes.
+//! Mailboxes: named message queues.
 
 use std::time::Duration;
 
 use crate::{Error, Hub, LineWriter, Reply, seconds, unexpected};
 
-/// When a message has arrived.
+/// The point at which sending a message is complete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Delivery {
-    /// Nobody says: it may be lost.
+    /// The sender waits for no acknowledgement, so the message may be lost.
     Unacknowledged,
-    /// The mailbox keeps it.
+    /// The message has been stored in the mailbox.
     #[default]
     Kept,
-    /// A receiver has it.
+    /// The message has reached a receiver.
     Received,
 }
 
-/// How a message is sent.
+/// Options for sending a message.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SendOptions {
-    /// What is waited for.
+    /// The acknowledgement that the sender waits for.
     pub delivery: Delivery,
-    /// Only to a receiver that waits: the mailbox does not keep it.
+    /// Whether to deliver only to a waiting receiver, without queueing the message.
     pub direct: bool,
-    /// How long to wait for that; `None`: for ever.
+    /// Timeout for the send or call. `None` waits forever.
     pub wait: Option<Duration>,
 }
 
-/// A mailbox, to send to or to receive from.
+/// A handle for sending to and receiving from a mailbox.
 #[derive(Debug)]
 pub struct Mailbox {
     hub: Hub,
     name: String,
-    /// The message that was received last, and is not acknowledged yet.
+    /// Number of the last received message, if it is still unacknowledged.
     held: Option<u64>,
 }
 
-/// A message that was received.
+/// A message received from a mailbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    /// What it says.
+    /// The message payload.
     pub body: Vec<u8>,
-    /// The process that has sent it.
+    /// The sender's pid.
     pub from: u32,
-    /// The sender waits for an [answer](Mailbox::answer).
+    /// Whether the sender is waiting for a [reply](Mailbox::answer).
     pub is_call: bool,
-    /// Another receiver had it before, and ended without acknowledging it.
+    /// Whether this is a redelivery, after another receiver exited without acknowledging the message.
     pub is_repeated: bool,
 }
 
 impl Hub {
-    /// Uses the connection for a mailbox. There is no need to make one.
+    /// Turns this connection into a handle for the mailbox `name`. Mailboxes are created on first use.
     pub fn mailbox(self, name: &str) -> Mailbox {
         Mailbox {
             hub: self,
@@ -61,12 +61,12 @@ impl Hub {
 }
 
 impl Mailbox {
-    /// Sends a message, which is kept until somebody receives it.
+    /// Sends a message, which stays queued until it is received.
     pub fn send(&mut self, body: &[u8]) -> Result<(), Error> {
         self.send_with(body, &SendOptions::default())
     }
 
-    /// Sends several, without waiting for one before the next. Give no more than some hundreds at a time.
+    /// Sends several messages, pipelining the requests. Pass at most a few hundred at a time.
     pub fn send_all<'a>(&mut self, bodies: impl Iterator<Item = &'a [u8]>) -> Result<(), Error> {
         let line = self.request("send", &SendOptions::default()).finish();
         let mut count = 0;
@@ -83,7 +83,7 @@ impl Mailbox {
         Ok(())
     }
 
-    /// Sends a message in some other way.
+    /// Sends a message with the given options.
     pub fn send_with(&mut self, body: &[u8], options: &SendOptions) -> Result<(), Error> {
         let acknowledgement = match options.delivery {
             Delivery::Unacknowledged => Some("none"),
@@ -104,7 +104,7 @@ impl Mailbox {
         }
     }
 
-    /// Sends a message and waits for the answer, until the receiver has ended or cannot be reached.
+    /// Sends a message and waits for the reply. Fails if the receiver exits or becomes unreachable.
     pub fn call(&mut self, body: &[u8], options: &SendOptions) -> Result<Vec<u8>, Error> {
         let line = self.request("call", options).finish();
         let reply = self.hub.ask(&line, body)?;
@@ -121,12 +121,13 @@ impl Mailbox {
             .maybe("wait", seconds(options.wait))
     }
 
-    /// Waits for a message; `None` if none came in time. The message before is acknowledged with that. One that is not when its receiver ends goes to another.
+    /// Acknowledges the previous message and waits for the next one. Returns `None` on timeout. A message
+    /// that is unacknowledged when its receiver exits is redelivered.
     pub fn receive(&mut self, wait: Option<Duration>) -> Result<Option<Message>, Error> {
         self.answer_and_receive(&[], wait)
     }
 
-    /// Answers the last message and waits for the next, in one request.
+    /// Replies to the last received message and waits for the next, in one request.
     pub fn answer_and_receive(
         &mut self,
         answer: &[u8],
@@ -154,12 +155,14 @@ impl Mailbox {
         }))
     }
 
-    /// Acknowledges the last message. False if it took so long, on a machine that was cut off, that another receiver has it.
+    /// Acknowledges the last received message. Returns `false` if this machine was unreachable for so long
+    /// that the message was redelivered.
     pub fn acknowledge(&mut self) -> Result<bool, Error> {
         self.answer(&[])
     }
 
-    /// The same with an answer, for a caller.
+    /// Acknowledges the last received message and sends `answer` to its caller. Returns `false` if the
+    /// message was already redelivered.
     pub fn answer(&mut self, answer: &[u8]) -> Result<bool, Error> {
         let Some(number) = self.held.take() else {
             return Ok(true);

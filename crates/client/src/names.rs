@@ -1,26 +1,26 @@
-//! Services by name.
+//! Service registration and lookup.
 
 use std::time::Duration;
 
 use crate::{Error, Hub, Line, LineWriter, seconds, unexpected};
 
-/// A service that runs.
+/// A registered service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Its unique id.
+    /// The service's unique id.
     pub id: String,
-    /// Its version; may be empty.
+    /// The service's version, which may be empty.
     pub version: String,
-    /// Its process.
+    /// The pid of the process that registered the service.
     pub pid: u32,
-    /// Where it serves, in its own words; may be empty.
+    /// The service's address in a format of its choice, which may be empty.
     pub address: String,
 }
 
 impl Service {
-    /// From a line of the agent's.
+    /// Parses a service from a protocol line sent by the agent.
     pub fn from_line(line: Line<'_>) -> Self {
         let text = |key| line.value(key).unwrap_or_default().into_owned();
         Self {
@@ -33,24 +33,26 @@ impl Service {
     }
 }
 
-/// Which service.
+/// A service lookup query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// One with this name, and this version or one of its minor versions; an empty version is any.
+    /// Matches by name and version. A version also matches its minor versions, and an empty version matches
+    /// any.
     Name(String, String),
-    /// The one with this id.
+    /// Matches the service with this id.
     Id(String),
-    /// That of this process.
+    /// Matches the services registered by this pid.
     Pid(u32),
 }
 
 impl Hub {
-    /// Registers a service for as long as the connection lasts; its unique id.
+    /// Registers a service for the lifetime of this connection and returns its unique id.
     pub fn publish(&mut self, name: &str, version: &str, address: &str) -> Result<String, Error> {
         self.publish_for(&[], name, version, address, None)
     }
 
-    /// The same for some homes only, by their keys; none: for all. With an id it is the same service as at other authorities.
+    /// Registers a service that is visible only to the homes whose keys are in `homes`, or to all if that is
+    /// empty. Pass the same `id` to register one service with several registries.
     pub fn publish_for(
         &mut self,
         homes: &[String],
@@ -73,12 +75,13 @@ impl Hub {
         }
     }
 
-    /// Services that fit, the one first whose turn it is. Waits until there is one.
+    /// Returns the matching services in round-robin order, waiting up to `wait` for one to appear.
     pub fn find(&mut self, wanted: &Wanted, wait: Option<Duration>) -> Result<Vec<Service>, Error> {
         self.find_and(wanted, wait, false)
     }
 
-    /// The same; from then on [`next_change`](Self::next_change) says when one ends or another begins.
+    /// Finds the services called `name` and subscribes to changes. [`next_change`](Self::next_change) then
+    /// reports each service that starts or stops.
     pub fn watch(&mut self, name: &str, wait: Option<Duration>) -> Result<Vec<Service>, Error> {
         self.find_and(&Wanted::Name(name.to_owned(), String::new()), wait, true)
     }
@@ -107,7 +110,7 @@ impl Hub {
         }
     }
 
-    /// Waits for a change to a name that is watched: the service, and whether it runs now.
+    /// Waits for a change to a watched name. Returns the affected service and whether it is now running.
     pub fn next_change(&mut self) -> Result<(Service, bool), Error> {
         let reply = self.receive()?;
         match reply.line().verb() {

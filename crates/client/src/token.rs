@@ -1,7 +1,10 @@
-//! A lock of several authorities as a token that travels between homes: it stays with the home that had it last, for many short turns, until another home wants it.
+//! A majority lock that is passed between homes like a token. The last home to acquire it caches it for many
+//! short local acquisitions ("turns") until another home asks for it.
 //!
-//! Home's agent [keeps](keep) the token. A program first takes home's own lock of that name, so one program at a time asks the keeper for a [turn](TokenLock), in the programs' order. The
-//! keeper takes the same lock before it lets the token go: whoever has waited longer has his turn, and then another home.
+//! A [keeper](keep) in home's agent holds the majority lock. A program first takes a local lock at home, so
+//! programs ask the keeper for a [turn](TokenLock) one at a time and in arrival order. The keeper takes the
+//! same local lock before releasing the majority lock, so earlier local waiters are served before the other
+//! home.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -14,27 +17,29 @@ use crate::agreed::Event;
 use crate::mailbox::failure;
 use crate::{AgreedLock, Error, Hub, LineWriter, Lock, LockOptions, Reply, seconds};
 
-/// Fencing numbers that come with the token: one for each turn.
+/// Number of fencing tokens reserved with the majority lock. Each local acquisition uses one.
 const NUMBERS: u64 = 1 << 20;
 
-/// The keeper lets a token go that nobody has wanted for so long.
+/// Idle time after which home releases a cached majority lock.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// What programs say to the keeper.
+/// Requests to the lock's keeper in the agent: `turn` asks for a fencing token, and `watch` for notice if the
+/// lock is lost.
 const TURN: &[u8] = b"turn";
 const WATCH: &[u8] = b"watch";
 
-/// A turn with the token, until this value is dropped.
+/// One program's hold on a majority lock that home caches. It is released on drop.
 #[derive(Debug)]
 pub struct TokenLock {
     local: Lock,
-    /// The keeper answers on it when the token is lost.
+    /// The connection on which the agent's lock keeper reports the loss of the majority lock.
     keeper: Hub,
     token: u64,
 }
 
 impl TokenLock {
-    /// Waits for a turn. `name` is that of home's own lock, and `travel` the request that has the agent keep this token.
+    /// Acquires the lock. `name` is the name of the local lock at home, and `travel` is the request that
+    /// makes the agent start a keeper for the majority lock.
     pub fn take(
         (local, mut keeper): (Hub, Hub),
         name: &str,
@@ -48,7 +53,7 @@ impl TokenLock {
             let line = LineWriter::new("call").word(&mailbox(name));
             line.maybe("wait", seconds(wait)).finish()
         };
-        // In this order: a keeper that is about to end sees the call, or another one begins.
+        // Send the call first: then either an exiting keeper still sees it, or `travel` starts a new keeper.
         keeper.send(&call(left), TURN)?;
         keeper.send(travel, &[])?;
         let answer = next_answer(&mut keeper)?;
@@ -57,12 +62,13 @@ impl TokenLock {
         Ok(Self { local, keeper, token })
     }
 
-    /// The fencing number: higher than that of whoever had a turn before, at any home.
+    /// Returns the fencing token, which is higher than that of any previous holder at any home.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Waits until the token is lost, or this machine was cut off.
+    /// Blocks until the majority lock is lost, or the local lock is lost because this machine was
+    /// unreachable.
     pub fn wait_until_lost(mut self) -> Error {
         let mut polls = [self.local.connection(), &self.keeper].map(|hub| PollFd::new(hub, PollFlags::IN));
         if let Err(errno) = retry_on_intr(|| poll(&mut polls, None)) {
@@ -76,17 +82,17 @@ impl TokenLock {
     }
 }
 
-/// Where the keeper of a token is asked.
+/// Returns the name of the mailbox on which a token lock's keeper receives requests.
 fn mailbox(name: &str) -> String {
     format!("token:{name}")
 }
 
-/// What the keeper says next.
+/// Waits for the next reply from the lock's keeper.
 fn next_answer(keeper: &mut Hub) -> Result<String, Error> {
     loop {
         let reply = keeper.receive()?;
         match reply.line().verb() {
-            // There is a keeper.
+            // The reply to `travel`: a keeper is running.
             "ok" => {}
             "answer" => return Ok(String::from_utf8_lossy(&reply.body).into_owned()),
             _ => return Err(failure(&reply)),
@@ -94,7 +100,8 @@ fn next_answer(keeper: &mut Hub) -> Result<String, Error> {
     }
 }
 
-/// Keeps a token for this home's programs, and returns when nobody has wanted it for some time. `names` are those of the lock at the authorities, and here.
+/// Holds a majority lock on behalf of this home's programs, and returns once it has been idle for a while.
+/// `name` is the lock's name on the lock servers, and `local` its name at home.
 pub fn keep(
     desk: &mut Hub,
     (name, local): (&str, &str),
@@ -144,14 +151,14 @@ struct Keeper<'a> {
     desk: &'a mut Hub,
     name: &'a str,
     local: &'a str,
-    /// The token, while it is here.
+    /// The majority lock, while this home holds it.
     held: Option<AgreedLock>,
-    /// Fencing numbers that came with it, and were not given.
+    /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// Messages: of a program that wants a turn, and of the last one that has had one.
+    /// Message numbers of the pending `turn` request and of the last holder's `watch` request.
     turn: Option<u64>,
     watch: Option<u64>,
-    /// It waits for home's own lock, to let the token go.
+    /// Whether the keeper is waiting for the local lock in order to release the majority lock.
     lets_go: bool,
 }
 
@@ -167,12 +174,12 @@ impl Keeper<'_> {
         self.desk.send(&line, text.as_bytes())
     }
 
-    /// Whoever had the last turn hears that the token is lost.
+    /// Notifies the last local holder that it has lost the lock.
     fn answer_watch(&mut self, text: &str) -> Result<(), Error> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }
 
-    /// Lets the token go when those have had their turn who have waited until now.
+    /// Queues for the local lock, so that the majority lock is released after the current waiters are served.
     fn let_go(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.lets_go, true) {
             return Ok(());
@@ -181,7 +188,7 @@ impl Keeper<'_> {
             .send(&LineWriter::new("lock").word(self.local).finish(), &[])
     }
 
-    /// The agent says something. False if there is nothing to do any more.
+    /// Handles a message from the agent. Returns `false` if the keeper is idle and should exit.
     fn hear(&mut self, reply: &Reply) -> Result<bool, Error> {
         match reply.line().verb() {
             "message" => {
@@ -212,7 +219,7 @@ impl Keeper<'_> {
         Ok(true)
     }
 
-    /// The number of the next turn, for which the token is fetched if it is not here.
+    /// Returns the next fencing token, first acquiring the majority lock if necessary.
     fn next_number(&mut self, connect: &mut dyn FnMut() -> Vec<Result<Hub, Error>>) -> Result<u64, Error> {
         if self.held.is_none() || self.numbers.is_empty() {
             self.held = None;
