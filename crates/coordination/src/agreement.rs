@@ -1,10 +1,13 @@
-//! The holder's side of a lock that several authorities give, so that none of them is needed.
+//! The client-side state machine of a lock granted by a majority of lock servers ("authorities"), so that no
+//! server is a single point of failure.
 //!
-//! The holder takes the lock at each authority that it can reach, which has to be a majority: any two majorities have an authority in common, and that gives the lock to one holder
-//! at a time. Everybody asks in the same order, so nobody waits in a circle. The highest fencing number counts. The other authorities are told of it before the
-//! holder goes on, so those of later holders are higher.
+//! The client takes the lock on every reachable server and needs a majority. Any two majorities share a
+//! server, which grants the lock to one holder at a time. All clients contact the servers in the same order,
+//! which prevents deadlock. The highest fencing token wins, and the other servers are raised to it before the
+//! client proceeds, so later holders get higher tokens.
 //!
-//! Input: [`heard`](Agreement::heard) and [`ended`](Agreement::ended). Output: [`poll`](Agreement::poll) until it gives nothing.
+//! Feed input with [`heard`](Agreement::heard) and [`ended`](Agreement::ended), then call
+//! [`poll`](Agreement::poll) until it returns `None`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,69 +15,70 @@ use std::time::Duration;
 use crate::Time;
 use crate::protocol::{Line, LineWriter};
 
-/// What is asked of each authority.
+/// Parameters of the lock request sent to each server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Terms {
-    /// The lock.
+    /// The lock's name.
     pub name: String,
-    /// Together with others who share it.
+    /// Whether to take a shared lock instead of an exclusive one.
     pub shared: bool,
-    /// Until when it is waited for; `None`: for ever.
+    /// Deadline for acquiring the lock. `None` waits forever.
     pub until: Option<Time>,
-    /// Hear when somebody else wants it.
+    /// Whether to be notified when another client asks for the lock.
     pub notify: bool,
-    /// So many fencing numbers more than one; the last of them is granted.
+    /// Number of additional fencing tokens to reserve. The granted token is the last of the range.
     pub more_numbers: u64,
 }
 
-/// What is to be done next.
+/// An output of the majority lock's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// An authority is to be sent this line.
+    /// Send this protocol line to the server with this index.
     Send(usize, String),
-    /// The lock is held, with this fencing number.
+    /// The lock was acquired, with this fencing token.
     Granted(u64),
-    /// Somebody else wants it.
+    /// Another client is waiting for the lock.
     Wanted,
-    /// It was not given in time.
+    /// The lock was not granted before the deadline.
     TimedOut,
-    /// Too few authorities give it, or do so any more.
+    /// A majority of the servers could not be obtained or has been lost.
     Failed(String),
 }
 
-/// What an authority has said.
+/// The state of the lock request at one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Vote {
-    /// It has not been asked.
+    /// The request has not been sent to this server yet.
     Open,
-    /// It has, and says nothing yet.
+    /// The request has been sent and awaits a reply.
     Asked,
-    /// It gives the lock, with this number.
+    /// The server granted the lock with this fencing token.
     Given(u64),
-    /// It is being told of a higher one.
+    /// The server has been asked to raise its fencing token to the highest one.
     Raising,
-    /// It gives the lock, and only higher numbers to others.
+    /// The server granted the lock and will issue only higher fencing tokens to later holders.
     Agreed,
-    /// It cannot be reached, or gives the lock no more.
+    /// The server is unreachable or has revoked the lock.
     Gone,
 }
 
-/// One request, until the lock is given back or lost.
+/// The state of one majority lock request, until the lock is released or lost.
 #[derive(Debug)]
 pub struct Agreement {
     terms: Terms,
     votes: Vec<Vote>,
-    /// The highest number, once all have voted.
+    /// The final fencing token, set once all reachable servers have granted the lock.
     token: Option<u64>,
     is_granted: bool,
     is_over: bool,
-    /// The last thing that went wrong.
+    /// The most recent error, for the failure message.
     trouble: String,
     actions: VecDeque<Action>,
 }
 
 impl Agreement {
-    /// Asks for a lock. `authorities` says who can be reached, or why not; all participants have the same ones, in the same order.
+    /// Starts a lock request. `authorities` has `Ok` for each reachable server and an error message for the
+    /// others. All participants must use the same servers in the same order.
     pub fn new(now: Time, terms: Terms, authorities: &[Result<(), String>]) -> Self {
         let trouble = authorities.iter().find_map(|reached| reached.clone().err());
         let vote = |reached: &Result<(), String>| if reached.is_ok() { Vote::Open } else { Vote::Gone };
@@ -91,7 +95,7 @@ impl Agreement {
         agreement
     }
 
-    /// An authority has said something.
+    /// Handles a message from the lock server with index `authority`.
     pub fn heard(&mut self, now: Time, authority: usize, line: Line<'_>, body: &[u8]) {
         let Some(vote) = self.votes.get_mut(authority) else {
             return;
@@ -111,7 +115,7 @@ impl Agreement {
         self.proceed(now);
     }
 
-    /// An authority gives the lock no more: it has ended, or cannot be reached.
+    /// Records that a lock server has exited, become unreachable or revoked the lock.
     pub fn ended(&mut self, now: Time, authority: usize, why: &str) {
         if let Some(vote) = self.votes.get_mut(authority)
             && std::mem::replace(vote, Vote::Gone) != Vote::Gone
@@ -121,7 +125,7 @@ impl Agreement {
         }
     }
 
-    /// The next thing to do.
+    /// Returns the next pending action, if any.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
@@ -175,7 +179,7 @@ impl Agreement {
         for (authority, vote) in self.votes.iter_mut().enumerate() {
             match given(vote) {
                 None => {}
-                // What it gives next is higher in any case.
+                // This server issued the highest token, so its next one is higher anyway.
                 Some(own) if own == token => *vote = Vote::Agreed,
                 Some(_) => {
                     *vote = Vote::Raising;

@@ -1,73 +1,78 @@
-//! Circuits: messages that two clients of a mailbox exchange directly, without its hub.
+//! Circuits: direct message exchange between two clients of a mailbox, bypassing its hub.
 //!
-//! A hub can *lend* the connections of two clients, if nobody else uses their mailbox: of one that sends or calls (the front) and of one that receives or serves (the
-//! back). Each then has an [`End`] where it computes, and ends exchange [`Packet`]s. When anybody else wants the mailbox, or either client does what an end cannot do, both
-//! ends are [given back](End::give_back), and [`settle`] says what is left for the hub: from there on it is as if everything had passed it.
+//! If only two clients use a mailbox, the hub can *lend* their connections to their nodes. The *front* client
+//! sends or calls, and the *back* client receives or serves. Each gets an [`End`] on its node, and the two
+//! endpoints exchange [`Packet`]s. When another client uses the mailbox, or either client does something that
+//! an endpoint does not support, both endpoints are [returned](End::give_back) and [`settle`] computes the
+//! messages left for the hub. The hub then continues as if it had relayed everything.
 //!
-//! An end keeps what its client has written until the other end has done with it, so nothing is lost with one of them: a receiver has done with a message that it has read,
-//! a server with a call that it has answered, and a caller with an answer that it has read.
+//! An endpoint retains its client's packets until the peer has completed them, so losing one endpoint loses
+//! no messages. A receiver completes a message by reading it, a server completes a call by answering it, and
+//! a caller completes a reply by reading it.
 //!
-//! A client that polls its connection sleeps until somebody wakes it. [`End::take_news`] says when to do so. Wake it as well when the end is given
-//! back: the hub does not know what the client was told here.
+//! A client that polls its connection sleeps until it is woken. Wake it when [`End::take_news`] says so, and
+//! also when the endpoint is returned, because the hub does not know what readiness the endpoint reported.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Most packets that an end keeps, and most bytes of them. A client that writes more is ahead of its reader, which a mailbox is for.
+/// Maximum number and total size of the packets that an endpoint buffers. A writer further ahead of its
+/// reader must fall back to the mailbox.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// After so many packets or bytes, an end acknowledges what it has done with, even if it has nothing to send.
+/// Number of packets or bytes after which an endpoint sends an acknowledgement even if it has no data to
+/// send.
 const UNSAID_MAX: u64 = 32;
 const UNSAID_BYTES_MAX: usize = BYTES_MAX / 4;
 
-/// What a client does.
+/// The role of a client on a direct mailbox circuit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It writes messages.
+    /// Sends messages.
     Sender,
-    /// It writes messages and reads their answers, in turn.
+    /// Sends calls and reads their replies in order.
     Caller,
-    /// It reads messages.
+    /// Receives messages.
     Receiver,
-    /// It reads messages and answers each.
+    /// Receives calls and replies to each.
     Server,
 }
 
-/// What ends say to each other.
+/// A packet exchanged between the two endpoints of a circuit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
-    /// Packets are numbered from 1. 0: it only says what is done.
+    /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
     pub number: u64,
-    /// So many of the other end's packets are done with.
+    /// Cumulative acknowledgement: the number of the peer's packets that have been completed.
     pub done: u64,
-    /// What the client has written.
+    /// The payload written by the client.
     pub body: Vec<u8>,
 }
 
-/// There is no room for another packet.
+/// The error returned when an endpoint's send buffer is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full;
 
-/// The other end has sent a packet that it cannot have sent.
+/// The error returned when a peer's packet violates the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nonsense;
 
-/// An end that is given back.
+/// The final state of a circuit endpoint, returned to the hub.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Returned {
-    /// Packets that the client has written.
+    /// Number of packets that the client has written.
     pub written: u64,
-    /// The last of them, which the other end may not have done with.
+    /// The written packets that the peer has not acknowledged.
     pub kept: Vec<Vec<u8>>,
-    /// Packets that the client has read.
+    /// Number of packets that the client has read.
     pub read: u64,
-    /// What has come behind them.
+    /// The received packets that the client has not read.
     pub unread: Vec<Vec<u8>>,
 }
 
-/// One end.
+/// One endpoint of a circuit, which connects two mailbox clients directly.
 #[derive(Debug)]
 pub struct End {
     role: Role,
@@ -77,14 +82,14 @@ pub struct End {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// How many packets were acknowledged to the other end, and how many bytes were read since.
+    /// Number of packets acknowledged to the peer. `unsaid_bytes` counts the bytes read since then.
     said: u64,
     unsaid_bytes: usize,
     has_news: bool,
 }
 
 impl End {
-    /// That of a client with nothing under way.
+    /// Creates the endpoint for a client with no messages in flight.
     pub fn new(role: Role) -> Self {
         Self {
             role,
@@ -100,10 +105,11 @@ impl End {
         }
     }
 
-    /// The client writes. Returns the packet for the other end; `None` if there is none: a receiver writes nothing, nor does a server without a call.
+    /// Handles a write by the client and returns the packet for the peer. Returns `None` for a receiver, and
+    /// for a server without an unanswered call.
     ///
     /// # Errors
-    /// If it is too much. Nothing has happened then.
+    /// Fails without changing any state if the send buffer is full.
     pub fn write(&mut self, body: Vec<u8>) -> Result<Option<Packet>, Full> {
         if self.role == Role::Receiver || self.role == Role::Server && self.read == self.written {
             return Ok(None);
@@ -119,23 +125,24 @@ impl End {
         Ok(Some(self.say(self.written, body)))
     }
 
-    /// Whether there is something for the client to read now.
+    /// Returns whether the client can read a message now.
     pub fn has_next(&self) -> bool {
         !self.unread.is_empty() && (self.role != Role::Server || self.read <= self.written)
     }
 
-    /// Whether there is something to read that was not there when this was asked last: whoever polls the connection has to look again.
+    /// Returns whether a message has become readable since the last call. If so, a client polling the
+    /// connection must be woken.
     pub fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news) && self.has_next()
     }
 
-    /// What the client reads next; `None` if there is nothing for it now.
+    /// Returns the next readable message, if any, without consuming it.
     pub fn peek(&self) -> Option<&[u8]> {
         let next = self.unread.front().filter(|_| self.has_next());
         next.map(Vec::as_slice)
     }
 
-    /// The client reads; `None` if there is nothing for it now.
+    /// Consumes and returns the next readable message, if any.
     pub fn read(&mut self) -> Option<Vec<u8>> {
         let body = self.has_next().then(|| self.unread.pop_front())??;
         self.unread_bytes -= body.len();
@@ -144,17 +151,18 @@ impl End {
         Some(body)
     }
 
-    /// An acknowledgement, if one is due although the client writes nothing.
+    /// Returns a standalone acknowledgement packet if one is due.
     pub fn acknowledge(&mut self) -> Option<Packet> {
         let is_due = self.done() - self.said >= UNSAID_MAX
             || self.done() > self.said && self.unsaid_bytes >= UNSAID_BYTES_MAX;
         is_due.then(|| self.say(0, Vec::new()))
     }
 
-    /// Takes a packet of the other end.
+    /// Handles a packet from the peer endpoint.
     ///
     /// # Errors
-    /// It is not the next one, is too large, or acknowledges what was not sent.
+    /// Fails if the packet is out of sequence, overflows the buffer, or acknowledges packets that were never
+    /// sent.
     pub fn hear(&mut self, packet: Packet) -> Result<(), Nonsense> {
         let before = self.written - self.kept.len() as u64;
         if packet.done > self.written || packet.done < before {
@@ -177,7 +185,7 @@ impl End {
         Ok(())
     }
 
-    /// All packets that are not acknowledged, for an other end that has just begun.
+    /// Returns all unacknowledged packets, for retransmission to a peer endpoint that has just started.
     pub fn repeat(&self) -> impl Iterator<Item = Packet> {
         let first = self.written - self.kept.len() as u64 + 1;
         let done = self.done();
@@ -188,7 +196,7 @@ impl End {
         })
     }
 
-    /// Ends it. The hub goes on from what is returned.
+    /// Shuts the endpoint down and returns the state from which the hub continues.
     pub fn give_back(&mut self) -> Returned {
         Returned {
             written: self.written,
@@ -216,19 +224,21 @@ impl End {
     }
 }
 
-/// What is left for the hub of a circuit that is over.
+/// The outstanding messages that the hub takes over from a closed circuit.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// The front has written this, and the back has not done with it.
+    /// The messages or calls that the receiving client has not completed.
     pub written: Vec<Vec<u8>>,
-    /// The back has the first of that: a call that it has not answered.
+    /// Whether the first entry of `written` is a call that the server may have read but has not answered.
     pub in_hand: bool,
-    /// Answers that the front has not read.
+    /// The replies that the caller has not read.
     pub answers: Vec<Vec<u8>>,
 }
 
-/// Puts the two ends together. One is missing if its node is gone, or if the back's cannot be reached and others should not wait for it. A missing back counts as one that
-/// has read nothing beyond what it has acknowledged.
+/// Merges the final states of the sending (`front`) and receiving (`back`) endpoints.
+///
+/// An endpoint is `None` if its node is gone. `back` is also `None` if its node is unreachable and other
+/// clients should not wait for it. A missing `back` is assumed to have completed only what it acknowledged.
 pub fn settle(is_call: bool, front: Option<&Returned>, back: Option<&Returned>) -> Settled {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,
@@ -239,12 +249,12 @@ pub fn settle(is_call: bool, front: Option<&Returned>, back: Option<&Returned>) 
     let answered = front.map_or(u64::MAX, |front| front.read);
     let mut written = left(front, back, done);
     if is_call && front.is_none() && back.is_some_and(|back| back.read > done) {
-        // The call that the back is about to answer. Its text is lost with the front, and nobody needs it; but without a call the hub
-        // would take the answer for that to the next one.
+        // Insert a placeholder for the call that the server is about to answer. Its body was lost with the
+        // caller and is not needed, but without it the hub would match the reply to the next call.
         written.insert(0, Vec::new());
     }
     Settled {
-        // Nobody else may get a call that the back can have.
+        // A call that the server may have read must not be delivered to another server.
         in_hand: is_call && !written.is_empty() && back.is_none_or(|back| back.read > done),
         written,
         answers: match is_call {
@@ -254,7 +264,7 @@ pub fn settle(is_call: bool, front: Option<&Returned>, back: Option<&Returned>) 
     }
 }
 
-/// What one end has written after the first `done` packets, as far as either end has it.
+/// Returns the packets that `writer` wrote after the first `done`, from whichever endpoint still has them.
 fn left(writer: Option<&Returned>, reader: Option<&Returned>, done: u64) -> Vec<Vec<u8>> {
     let (first, packets) = match (writer, reader) {
         (Some(writer), _) => (

@@ -1,67 +1,68 @@
-//! The log of what has happened, by logical time.
+//! The event log, ordered by logical time.
 //!
-//! A logical clock (Lamport's) only moves forward: by one with each event, and beyond the time that comes with a message. So sorted by it, with the origin to decide
-//! between equal times, causes come before their effects, whatever the machines' clocks say.
+//! A Lamport clock only moves forward: by one for each event, and past the timestamp of each incoming
+//! message. Sorting by it, with ties broken by origin, puts causes before their effects regardless of the
+//! machines' wall clocks.
 
 use std::collections::VecDeque;
 
-/// Events that are kept.
+/// Maximum number of events that the log retains.
 pub const EVENTS_MAX: usize = 16_384;
 
-/// Most bytes in an event's text.
+/// Maximum length of an event's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512;
 
-/// Furthest that a message can move the clock ahead at once: nobody can use it up.
+/// Maximum amount by which one message can advance the logical clock, so that a client cannot overflow it.
 const AHEAD_MAX: u64 = 1 << 40;
 
-/// A logical clock.
+/// A Lamport clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Clock(u64);
 
 impl Clock {
-    /// One that continues another.
+    /// Creates a clock that continues from `time`.
     pub fn at(time: u64) -> Self {
         Self(time)
     }
 
-    /// The time of the last event.
+    /// Returns the current logical time.
     pub fn now(self) -> u64 {
         self.0
     }
 
-    /// The time of an event here.
+    /// Advances the clock for a local event and returns the event's timestamp.
     pub fn tick(&mut self) -> u64 {
         self.0 += 1;
         self.0
     }
 
-    /// A message came that was sent at this time: whatever follows is later.
+    /// Merges the timestamp of an incoming message, so that later events are ordered after it.
     pub fn observe(&mut self, time: u64) {
         self.0 = self.0.max(time.min(self.0 + AHEAD_MAX));
     }
 }
 
-/// What kind of event.
+/// The category of a logged event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A process began to compute afield.
+    /// A process started on a node.
     Start,
-    /// It ended.
+    /// A process on a node exited.
     End,
-    /// It went to another machine.
+    /// A process moved to another machine.
     Move,
-    /// A lock was given, given back or lost.
+    /// A lock was granted, released or lost.
     Lock,
     /// A message was sent or received.
     Message,
-    /// A service came or went.
+    /// A service was registered or ended.
     Name,
-    /// A machine was lost or found.
+    /// The link to a machine was lost or restored.
     Link,
 }
 
 impl Kind {
-    /// As the log shows it.
+    /// Returns the category's name in the log.
     pub fn name(self) -> &'static str {
         match self {
             Self::Start => "start",
@@ -75,22 +76,22 @@ impl Kind {
     }
 }
 
-/// Something that has happened.
+/// An entry in the event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// Its logical time.
+    /// The event's logical time.
     pub time: u64,
-    /// By this machine's clock, milliseconds since 1970.
+    /// This machine's wall-clock time, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// What kind.
+    /// The event's category.
     pub kind: Kind,
-    /// The process; 0: none.
+    /// The pid of the process concerned, or 0 if there is none.
     pub pid: u32,
-    /// What, in words.
+    /// A human-readable description of the event.
     pub text: String,
 }
 
-/// The last events.
+/// A bounded log of the most recent events.
 #[derive(Debug, Default)]
 pub struct EventLog {
     clock: Clock,
@@ -98,7 +99,7 @@ pub struct EventLog {
 }
 
 impl EventLog {
-    /// An empty one whose clock continues another.
+    /// Creates an empty log whose logical clock continues from `time`.
     pub fn starting_at(time: u64) -> Self {
         Self {
             clock: Clock::at(time),
@@ -106,7 +107,7 @@ impl EventLog {
         }
     }
 
-    /// Something has happened; its logical time.
+    /// Appends an event and returns its logical time.
     pub fn record(&mut self, wall_ms: u64, kind: Kind, pid: u32, mut text: String) -> u64 {
         let time = self.clock.tick();
         if text.len() > TEXT_BYTES_MAX {
@@ -126,17 +127,17 @@ impl EventLog {
         time
     }
 
-    /// A message came from elsewhere with this time.
+    /// Merges the logical timestamp of an incoming message into the log's clock.
     pub fn observe(&mut self, time: u64) {
         self.clock.observe(time);
     }
 
-    /// The time of the last event.
+    /// Returns the current logical time.
     pub fn now(&self) -> u64 {
         self.clock.now()
     }
 
-    /// Events later than `after`, oldest first.
+    /// Returns the events later than `after`, oldest first.
     pub fn after(&self, after: u64) -> impl Iterator<Item = &Event> {
         let first = self.events.partition_point(|event| event.time <= after);
         self.events.range(first..)

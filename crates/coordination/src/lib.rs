@@ -1,15 +1,17 @@
-//! Locks, mailboxes and names for programs that compute on different machines.
+//! Locks, mailboxes and service names for programs that run on different machines.
 //!
-//! Everything here is a state machine without I/O: it gets the time and what has come, and gives what is to be sent.
+//! All components are state machines without I/O: they take the time and incoming messages, and return the
+//! messages to send.
 //!
-//! * [`agreement`]: the holder's side of a lock that several hubs give.
-//! * [`circuits`]: messages that do not pass the hub for a while.
-//! * [`locks`]: who holds which lock, and who waits for it.
-//! * [`mailboxes`]: messages on their way from senders to receivers.
-//! * [`names`]: which services run, and who wants to know when one ends.
-//! * [`events`]: what has happened, in an order in which causes precede effects.
-//! * [`hub`]: the four behind one text protocol, for any number of connections.
-//! * [`protocol`]: that protocol's messages, and how they are cut into packets.
+//! * [`agreement`]: the client side of a lock granted by a majority of hubs.
+//! * [`circuits`]: direct message exchange that temporarily bypasses the hub.
+//! * [`locks`]: the holders and waiters of each lock.
+//! * [`mailboxes`]: message queues between senders and receivers.
+//! * [`names`]: the service registry and its watchers.
+//! * [`events`]: a causally ordered event log.
+//! * [`hub`]: a server for locks, mailboxes, names and events, with one text protocol for any number of
+//!   connections.
+//! * [`protocol`]: the message format of that protocol, and its fragmentation into packets.
 
 pub mod agreement;
 pub mod circuits;
@@ -24,13 +26,13 @@ mod tests;
 
 use std::time::Duration;
 
-/// Time since some moment that does not change.
+/// Monotonic time since an arbitrary fixed epoch.
 pub type Time = Duration;
 
-/// A connection to the hub. What it holds goes with it.
+/// Identifies a connection to the hub. Closing the connection releases everything that it holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Connection(pub u64);
 
-/// A request that is answered later. No number is used twice.
+/// Identifies a request that is answered asynchronously. Tickets are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);

@@ -1,14 +1,16 @@
 //! The lock table.
 //!
-//! Locks are given in the order in which they were asked for; shared requests that are next to each other hold a lock together. Each grant has a
-//! *fencing number* that is higher than those of all grants before, so that whoever writes to a resource under the lock can be refused there when
-//! a later holder has written already.
+//! Locks are granted in request order, and adjacent shared requests hold a lock together. Each grant has a
+//! *fencing token* higher than those of all earlier grants, so a protected resource can reject a write once a
+//! later holder has written.
 //!
-//! A holder whose connection ends gives its locks back at once. One that is only cut off keeps them for its lease.
+//! A holder whose connection closes releases its locks immediately. One that is merely unreachable retains
+//! them until its lease expires.
 //!
-//! Input: [`request`](LockTable::request), [`release`](LockTable::release), [`leave`](LockTable::leave), [`cut_off`](LockTable::cut_off),
-//! [`reached`](LockTable::reached), and [`advance`](LockTable::advance) at the time that [`deadline`](LockTable::deadline) names. Output:
-//! [`poll`](LockTable::poll) until it gives nothing.
+//! Feed input with [`request`](LockTable::request), [`release`](LockTable::release),
+//! [`leave`](LockTable::leave), [`cut_off`](LockTable::cut_off) and [`reached`](LockTable::reached), and call
+//! [`advance`](LockTable::advance) at the time returned by [`deadline`](LockTable::deadline). Then call
+//! [`poll`](LockTable::poll) until it returns `None`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,88 +18,88 @@ use std::time::Duration;
 
 use crate::{Connection, Ticket, Time};
 
-/// Most requests, waiting or granted, at a time.
+/// Maximum number of concurrent lock requests, waiting or granted.
 pub const REQUESTS_MAX: usize = 65_536;
 
-/// How a lock is held.
+/// The mode in which a lock is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Together with others who share it.
+    /// Compatible with other shared holders.
     Shared,
-    /// Alone.
+    /// Excludes all other holders.
     Exclusive,
 }
 
-/// Who wants which lock.
+/// A request to acquire a lock.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The request's number.
+    /// The request's unique id.
     pub ticket: Ticket,
-    /// Whose it is.
+    /// The connection that made the request.
     pub connection: Connection,
-    /// The lock.
+    /// The lock's name.
     pub name: Arc<str>,
-    /// Alone or not.
+    /// Whether the request is shared or exclusive.
     pub mode: Mode,
-    /// Until when it waits; `None`: for ever.
+    /// Deadline for acquiring the lock. `None` waits forever.
     pub until: Option<Time>,
-    /// How long it keeps the lock while it is cut off.
+    /// How long the holder retains the lock while it is unreachable.
     pub lease: Duration,
-    /// While it holds the lock, it hears when somebody waits for that.
+    /// Whether to notify the holder when another client waits for the lock.
     pub notify: bool,
 }
 
-/// What a request has come to.
+/// A result or notification for a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It holds the lock, with this fencing number.
+    /// The lock was granted with this fencing token.
     Granted(u64),
-    /// It has waited for as long as it wanted to.
+    /// The lock was not granted before the deadline.
     TimedOut,
-    /// It was cut off for longer than its lease, and holds the lock no more.
+    /// The lock was revoked because its holder was unreachable for longer than its lease.
     Lost,
-    /// It holds the lock, and somebody waits for that.
+    /// Another client is waiting for the lock that this request holds.
     Wanted,
 }
 
-/// A request as `afield locks` shows it.
+/// A lock request as listed by `afield locks`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The lock.
+    /// The lock's name.
     pub name: Arc<str>,
-    /// Whose request it is.
+    /// The connection that made the request.
     pub connection: Connection,
-    /// Alone or not.
+    /// Whether the request is shared or exclusive.
     pub mode: Mode,
-    /// The fencing number, if it holds the lock.
+    /// The fencing token, if the lock has been granted.
     pub token: Option<u64>,
-    /// Since when it holds the lock or waits for it.
+    /// The time of the grant, or of the request if it is still waiting.
     pub since: Time,
-    /// Its holder is cut off.
+    /// Whether the client is unreachable.
     pub is_cut_off: bool,
 }
 
-/// One request.
+/// The state of a waiting or granted lock request.
 #[derive(Debug)]
 struct Claim {
     request: Request,
     since: Time,
-    /// When something happens to it by itself: it has waited, or been cut off, for too long.
+    /// The time at which the wait times out, or an unreachable holder's lease expires.
     deadline: Option<Time>,
     token: Option<u64>,
     is_cut_off: bool,
-    /// It has heard that somebody waits.
+    /// Whether the holder has been notified of a waiter.
     is_notified: bool,
 }
 
-/// Requests for one lock.
+/// The holders and waiters of one lock.
 #[derive(Debug, Default)]
 struct Lock {
     holders: Vec<Ticket>,
     waiting: VecDeque<Ticket>,
 }
 
-/// Who holds which lock.
+/// The holders and waiters of all locks.
 #[derive(Debug)]
 pub struct LockTable {
     locks: HashMap<Arc<str>, Lock>,
@@ -105,14 +107,15 @@ pub struct LockTable {
     by_connection: BTreeSet<(Connection, Ticket)>,
     deadlines: BTreeMap<(Time, Ticket), ()>,
     outcomes: VecDeque<(Ticket, Connection, Outcome)>,
-    /// Requests that hold their lock.
+    /// Number of granted requests.
     held: usize,
-    /// The next fencing number, and the first that may not be used.
+    /// The fencing tokens that are still available.
     tokens: std::ops::Range<u64>,
 }
 
 impl LockTable {
-    /// An empty table without a fencing number to give: see [`add_tokens`](Self::add_tokens).
+    /// Creates an empty table. It grants no locks until [`add_tokens`](Self::add_tokens) supplies fencing
+    /// tokens.
     pub fn new() -> Self {
         Self {
             locks: HashMap::new(),
@@ -125,22 +128,23 @@ impl LockTable {
         }
     }
 
-    /// Fencing numbers that can still be given. While there are none, nobody gets a lock.
+    /// Returns the number of available fencing tokens. No lock is granted while this is zero.
     pub fn tokens_left(&self) -> u64 {
         self.tokens.end - self.tokens.start
     }
 
-    /// Whether somebody may wait for a lock only because there are no fencing numbers.
+    /// Returns whether a request may be blocked only because no fencing tokens are left.
     pub fn lacks_tokens(&self) -> bool {
         self.tokens.is_empty() && self.claims.len() > self.held
     }
 
-    /// The first fencing number that it may not give.
+    /// Returns the exclusive upper bound of the available fencing tokens.
     pub fn tokens_end(&self) -> u64 {
         self.tokens.end
     }
 
-    /// A holder's number becomes this one, which must be below [the end](Self::tokens_end). All that are given from now on are higher.
+    /// Sets a holder's fencing token to `token`, which must be below [the upper bound](Self::tokens_end). All
+    /// later grants get higher tokens.
     pub fn raise(&mut self, ticket: Ticket, token: u64) {
         if let Some(own) = self
             .claims
@@ -156,7 +160,7 @@ impl LockTable {
             .min(self.tokens.end);
     }
 
-    /// Gives it numbers that are higher than all that were ever used.
+    /// Supplies a new range of fencing tokens, which must be higher than any used before.
     pub fn add_tokens(&mut self, now: Time, tokens: std::ops::Range<u64>) {
         debug_assert!(tokens.start >= self.tokens.end);
         self.tokens = tokens;
@@ -164,12 +168,12 @@ impl LockTable {
         names.iter().for_each(|name| self.grant(now, name));
     }
 
-    /// True if there is room for another request.
+    /// Returns whether the table can accept another request.
     pub fn has_room(&self) -> bool {
         self.claims.len() < REQUESTS_MAX
     }
 
-    /// Someone wants a lock. There must be [room](Self::has_room).
+    /// Queues a lock request and grants it if possible. The table must have [capacity](Self::has_room).
     pub fn request(&mut self, now: Time, request: Request) {
         let (ticket, name) = (request.ticket, Arc::clone(&request.name));
         self.by_connection.insert((request.connection, ticket));
@@ -193,13 +197,13 @@ impl LockTable {
         {
             self.set_deadline(ticket, until);
         }
-        // Whoever does not wait hears at once.
+        // A non-blocking request times out immediately.
         if until.is_some_and(|until| until <= now) {
             self.advance(now);
         }
     }
 
-    /// Gives a lock back, or ceases to wait for it. False if the connection has no such request.
+    /// Releases a lock or cancels the wait for it. Returns `false` if the connection has no such request.
     pub fn release(&mut self, now: Time, connection: Connection, ticket: Ticket) -> bool {
         let is_its = self.by_connection.contains(&(connection, ticket));
         if is_its {
@@ -208,21 +212,22 @@ impl LockTable {
         is_its
     }
 
-    /// The connection's requests for this lock.
+    /// Returns the connection's oldest request for the lock `name`, if any.
     pub fn of(&self, connection: Connection, name: &str) -> Option<Ticket> {
         self.tickets(connection)
             .into_iter()
             .find(|ticket| &*self.claims[ticket].request.name == name)
     }
 
-    /// A connection has ended.
+    /// Releases all locks and waiting requests of a closed connection.
     pub fn leave(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             self.remove(now, ticket);
         }
     }
 
-    /// A connection's process cannot be reached: its leases run, and it gets no lock meanwhile.
+    /// Marks a client as unreachable: its leases start to run, and it is granted no further locks until it
+    /// returns.
     pub fn cut_off(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             let Some(claim) = self.claims.get_mut(&ticket) else {
@@ -238,7 +243,7 @@ impl LockTable {
         }
     }
 
-    /// It can be reached again.
+    /// Marks a client as reachable again and stops its lease timers.
     pub fn reached(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             let Some(claim) = self.claims.get_mut(&ticket) else {
@@ -253,12 +258,12 @@ impl LockTable {
         }
     }
 
-    /// When [`advance`](Self::advance) has something to do.
+    /// Returns the time at which [`advance`](Self::advance) must next be called.
     pub fn deadline(&self) -> Option<Time> {
         self.deadlines.first_key_value().map(|((time, _), ())| *time)
     }
 
-    /// Does what is due.
+    /// Processes expired waits and leases.
     pub fn advance(&mut self, now: Time) {
         while let Some((&(time, ticket), ())) = self.deadlines.first_key_value()
             && time <= now
@@ -274,17 +279,17 @@ impl LockTable {
         }
     }
 
-    /// The next outcome of a request.
+    /// Returns the next pending outcome of a lock request.
     pub fn poll(&mut self) -> Option<(Ticket, Connection, Outcome)> {
         self.outcomes.pop_front()
     }
 
-    /// How many requests hold a lock.
+    /// Returns the number of granted requests.
     pub fn held(&self) -> usize {
         self.held
     }
 
-    /// True if the lock is held under this fencing number.
+    /// Returns whether the lock is held with this fencing token.
     pub fn is_held(&self, name: &str, token: u64) -> bool {
         let holders = self.locks.get(name).map_or(&[][..], |lock| &lock.holders);
         holders
@@ -292,7 +297,8 @@ impl LockTable {
             .any(|ticket| self.claims[ticket].token == Some(token))
     }
 
-    /// All requests: by lock, holders first, then those who wait in their order.
+    /// Returns all requests sorted by lock name, each lock's holders first and then its waiters in queue
+    /// order.
     pub fn entries(&self) -> Vec<Entry> {
         let mut names: Vec<_> = self.locks.keys().collect();
         names.sort_unstable();
@@ -350,7 +356,7 @@ impl LockTable {
         self.grant(now, &name);
     }
 
-    /// Gives the lock to those whose turn it is, and tells holders who want to know that others wait.
+    /// Grants the lock to the eligible waiters. If others still wait, notifies the holders that asked for it.
     fn grant(&mut self, now: Time, name: &Arc<str>) {
         self.grant_all(now, name);
         let Some(lock) = self.locks.get(name) else {
@@ -375,7 +381,7 @@ impl LockTable {
             return;
         };
         loop {
-            // Who is cut off keeps its place, and holds nobody up.
+            // Unreachable waiters keep their position but do not block the queue.
             let next = lock
                 .waiting
                 .iter()

@@ -1,15 +1,19 @@
-//! Messages between programs, by way of mailboxes.
+//! Message queues (mailboxes) between programs.
 //!
-//! A mailbox is one queue. A message that was *kept* stays there whatever becomes of its sender; one that was not yet (the mailbox is full, or the sender
-//! hands over only to a waiting receiver) is there for as long as its sender waits. A receiver gets the first message, and acknowledges it; the
-//! message of a receiver that ends without having done so goes back to where it was. So the order of each sender's messages stays, and a
-//! message may come twice only if its receiver has ended.
+//! Each mailbox is one queue. A *stored* message stays queued regardless of what happens to its sender. A
+//! message that is not stored, because the mailbox is full or the send is direct, stays only while its sender
+//! waits. A receiver takes the first message and acknowledges it. If the receiver exits first, the message
+//! returns to its original position. Each sender's messages therefore stay in order, and a message is
+//! delivered twice only if its receiver is gone.
 //!
-//! A *call* is answered by its receiver. It is never given to a second one: its caller hears that the first has ended.
+//! A *call* is a message that its receiver answers. It is never redelivered: the caller is notified if the
+//! receiver is gone.
 //!
-//! Input: [`send`](Mailboxes::send), [`receive`](Mailboxes::receive), [`acknowledge`](Mailboxes::acknowledge), [`withdraw`](Mailboxes::withdraw),
-//! [`leave`](Mailboxes::leave), [`cut_off`](Mailboxes::cut_off), [`reached`](Mailboxes::reached), and [`advance`](Mailboxes::advance) at the time that
-//! [`deadline`](Mailboxes::deadline) names. Output: [`poll`](Mailboxes::poll) until it gives nothing.
+//! Feed input with [`send`](Mailboxes::send), [`receive`](Mailboxes::receive),
+//! [`acknowledge`](Mailboxes::acknowledge), [`withdraw`](Mailboxes::withdraw), [`leave`](Mailboxes::leave),
+//! [`cut_off`](Mailboxes::cut_off) and [`reached`](Mailboxes::reached), and call
+//! [`advance`](Mailboxes::advance) at the time returned by [`deadline`](Mailboxes::deadline). Then call
+//! [`poll`](Mailboxes::poll) until it returns `None`.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -18,119 +22,119 @@ use std::time::Duration;
 
 use crate::{Connection, Ticket, Time};
 
-/// Most bytes in a message.
+/// Maximum size of a message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Most messages that a mailbox keeps.
+/// Maximum number of messages stored in one mailbox.
 pub const KEPT_MAX: usize = 4096;
 
-/// Most bytes that a mailbox keeps. There is always room for one message.
+/// Maximum bytes stored in one mailbox. An empty mailbox always accepts one message.
 pub const KEPT_BYTES_MAX: usize = 16 << 20;
 
-/// Most bytes in all mailboxes together.
+/// Maximum total size of the messages in all mailboxes.
 pub const ALL_BYTES_MAX: usize = 256 << 20;
 
-/// Most sends and receives that are under way, and most mailboxes.
+/// Maximum number of outstanding messages and receive requests, which also bounds the number of mailboxes.
 pub const REQUESTS_MAX: usize = 65_536;
 
-/// A receiver that is cut off for so long counts as ended.
+/// Time after which an unreachable receiver is treated as having exited.
 pub const LEASE: Duration = Duration::from_secs(10);
 
-/// When a sender is told that its message has arrived.
+/// The point at which a message is acknowledged to its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Acknowledgement {
-    /// Never: the message is dropped where it cannot be kept.
+    /// No acknowledgement. The message is dropped if it cannot be stored or delivered immediately.
     None,
-    /// When the mailbox keeps it.
+    /// Acknowledge once the mailbox has stored the message.
     Kept,
-    /// When a receiver has it.
+    /// Acknowledge once a receiver has confirmed the message.
     Received,
-    /// When a receiver has answered it.
+    /// Acknowledge with the receiver's reply, which makes the message a call.
     Answered,
 }
 
-/// A message, and what its sender wants.
+/// A message and its delivery options.
 #[derive(Debug, Clone)]
 pub struct Message {
-    /// The sender's request, and the message's number.
+    /// The id of the send request, which is also the message number.
     pub ticket: Ticket,
-    /// The sender.
+    /// The sender's connection.
     pub connection: Connection,
-    /// Its process.
+    /// The sender's pid.
     pub pid: u32,
-    /// The mailbox.
+    /// Name of the destination mailbox.
     pub mailbox: Arc<str>,
-    /// What it says.
+    /// The message payload.
     pub body: Arc<Vec<u8>>,
-    /// When the sender hears of it.
+    /// The acknowledgement that the sender waits for.
     pub acknowledgement: Acknowledgement,
-    /// The mailbox keeps it; otherwise it is given to a waiting receiver only.
+    /// Whether the mailbox may store the message. If not, it is delivered only to a waiting receiver.
     pub keep: bool,
-    /// How long the sender waits; `None`: for ever.
+    /// The sender's deadline. `None` waits forever.
     pub until: Option<Time>,
 }
 
-/// What a request has come to.
+/// The result of a send, call or receive request.
 #[derive(Debug, Clone)]
 pub enum Outcome {
-    /// To a sender: the message has got as far as it wanted.
+    /// The sent message reached the requested acknowledgement point.
     Sent,
-    /// To a caller: the answer.
+    /// The reply to a call.
     Answer(Arc<Vec<u8>>),
-    /// To a sender: the mailbox is full.
+    /// The send failed because the mailbox is full.
     Full,
-    /// To a sender that hands over: nobody receives.
+    /// The direct send failed because no receiver was waiting.
     NobodyReceives,
-    /// To a caller: it was not answered in time.
+    /// No reply or acknowledgement arrived before the sender's deadline.
     Unanswered,
-    /// To a caller: the receiver has ended, or is cut off.
+    /// The call failed because its receiver exited or is unreachable.
     ReceiverGone,
-    /// To a receiver: a message. It has to be acknowledged.
+    /// A message for a receiver, which must acknowledge it.
     Received {
-        /// Its number.
+        /// The message number.
         message: Ticket,
-        /// The process that has sent it.
+        /// The sender's pid.
         from: u32,
-        /// What it says.
+        /// The message payload.
         body: Arc<Vec<u8>>,
-        /// The sender waits for an answer.
+        /// Whether the sender is waiting for a reply.
         is_call: bool,
-        /// A receiver has had it before, and ended without acknowledging it.
+        /// Whether this is a redelivery, after another receiver exited without acknowledging the message.
         is_repeated: bool,
     },
-    /// To a receiver: nothing came in time.
+    /// The receive request timed out.
     Nothing,
 }
 
-/// A mailbox as it is listed.
+/// A summary of one mailbox, for listings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// Its name.
+    /// The mailbox's name.
     pub name: Arc<str>,
-    /// Messages that it keeps.
+    /// Number of stored messages.
     pub kept: usize,
-    /// Their bytes.
+    /// Total size of the stored messages.
     pub kept_bytes: usize,
-    /// Receivers that wait.
+    /// Number of waiting receivers.
     pub receivers: usize,
 }
 
 #[derive(Debug)]
 struct Letter {
     message: Message,
-    /// It counts as the mailbox's.
+    /// Whether the mailbox has stored the message, which counts against its limits while queued.
     is_kept: bool,
     is_repeated: bool,
-    /// The sender has gone, or waits no more.
+    /// Whether the sender has disconnected or stopped waiting.
     is_orphan: bool,
-    /// Who has it.
+    /// The receiver that holds the message and has yet to acknowledge it.
     receiver: Option<Connection>,
-    /// When its sender ceases to wait.
+    /// The time at which the sender's wait expires.
     deadline: Option<Time>,
 }
 
 impl Letter {
-    /// What its sender is told, if it still wants to hear anything.
+    /// Addresses `outcome` to the message's sender. Returns `None` if the sender is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
         wants.then_some((self.message.ticket, self.message.connection, outcome))
@@ -150,25 +154,25 @@ struct Receiver {
 
 #[derive(Debug, Default)]
 struct Mailbox {
-    /// Letters that no receiver has, in the order in which they came.
+    /// The undelivered messages, in arrival order.
     letters: BTreeSet<Ticket>,
-    /// Those of them that wait for room.
+    /// The subset of `letters` that waits for free space in the mailbox.
     blocked: BTreeSet<Ticket>,
     receivers: VecDeque<Ticket>,
     kept: usize,
     kept_bytes: usize,
 }
 
-/// All mailboxes.
+/// The state of all mailboxes of a hub.
 #[derive(Debug, Default)]
 pub struct Mailboxes {
     boxes: HashMap<Arc<str>, Mailbox>,
     letters: HashMap<Ticket, Letter>,
     receivers: HashMap<Ticket, Receiver>,
     by_connection: BTreeSet<(Connection, Ticket)>,
-    /// Letters that receivers have not acknowledged.
+    /// The delivered but unacknowledged messages, by receiver.
     in_hand: BTreeSet<(Connection, Ticket)>,
-    /// Connections that cannot be reached, and when their leases end.
+    /// Unreachable connections and the times at which their leases expire.
     cut_off: HashMap<Connection, Time>,
     deadlines: BTreeSet<(Time, Due)>,
     outcomes: VecDeque<(Ticket, Connection, Outcome)>,
@@ -182,12 +186,12 @@ enum Due {
 }
 
 impl Mailboxes {
-    /// True if there is room for another request, with a message of so many bytes.
+    /// Returns whether the global limits allow another request with a message of `bytes` bytes.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.letters.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
 
-    /// Someone sends. There must be [room](Self::has_room), and tickets must grow.
+    /// Submits a message. There must be [capacity](Self::has_room), and tickets must be increasing.
     pub fn send(&mut self, now: Time, message: Message) {
         let (ticket, mailbox) = (message.ticket, Arc::clone(&message.mailbox));
         let until = match message.acknowledgement {
@@ -219,7 +223,7 @@ impl Mailboxes {
         }
     }
 
-    /// Someone wants a message. There must be [room](Self::has_room).
+    /// Submits a receive request. There must be [capacity](Self::has_room).
     pub fn receive(
         &mut self,
         now: Time,
@@ -246,7 +250,8 @@ impl Mailboxes {
         }
     }
 
-    /// A receiver has its message for good; with an answer if it was a call. False if it does not have it (any more).
+    /// Completes the delivery of a message, passing `answer` to the sender if it was a call. Returns `false`
+    /// if `receiver` does not hold the message.
     pub fn acknowledge(&mut self, receiver: Connection, message: Ticket, answer: Arc<Vec<u8>>) -> bool {
         let is_its = |letter: &Letter| letter.receiver == Some(receiver);
         if !self.letters.get(&message).is_some_and(is_its) {
@@ -257,7 +262,7 @@ impl Mailboxes {
                 true => Outcome::Answer(answer),
                 false => Outcome::Sent,
             };
-            // Who wanted to know that it is kept has heard of that.
+            // A sender that only waited for the message to be stored has already been notified.
             if letter.message.acknowledgement >= Acknowledgement::Received || !letter.is_kept {
                 self.outcomes.extend(letter.outcome(outcome));
             }
@@ -265,7 +270,7 @@ impl Mailboxes {
         true
     }
 
-    /// Ceases to wait. What a mailbox keeps stays there.
+    /// Cancels a pending send or receive request. Stored messages other than calls stay in the mailbox.
     pub fn withdraw(&mut self, connection: Connection, ticket: Ticket) -> bool {
         if !self.by_connection.contains(&(connection, ticket)) {
             return false;
@@ -274,7 +279,7 @@ impl Mailboxes {
         true
     }
 
-    /// A connection has ended.
+    /// Cancels a closed connection's requests and requeues its unacknowledged messages.
     pub fn leave(&mut self, connection: Connection) {
         self.give_back(connection);
         for ticket in self.tickets(connection) {
@@ -285,7 +290,8 @@ impl Mailboxes {
         }
     }
 
-    /// A connection's process cannot be reached: it gets no messages, and after a time those that it has go to others.
+    /// Marks a client as unreachable. It receives no messages, and its unacknowledged ones are requeued after
+    /// `LEASE`.
     pub fn cut_off(&mut self, now: Time, connection: Connection) {
         if let Entry::Vacant(entry) = self.cut_off.entry(connection) {
             let end = *entry.insert(now + LEASE);
@@ -293,7 +299,7 @@ impl Mailboxes {
         }
     }
 
-    /// It can be reached again.
+    /// Marks a client as reachable again and resumes delivery to it.
     pub fn reached(&mut self, connection: Connection) {
         let Some(end) = self.cut_off.remove(&connection) else {
             return;
@@ -306,12 +312,12 @@ impl Mailboxes {
         mailboxes.iter().for_each(|mailbox| self.settle(mailbox));
     }
 
-    /// When [`advance`](Self::advance) has something to do.
+    /// Returns the time at which [`advance`](Self::advance) must next be called.
     pub fn deadline(&self) -> Option<Time> {
         self.deadlines.first().map(|(time, _)| *time)
     }
 
-    /// Does what is due.
+    /// Processes expired requests and leases.
     pub fn advance(&mut self, now: Time) {
         while let Some(&(time, due)) = self.deadlines.first()
             && time <= now
@@ -339,24 +345,24 @@ impl Mailboxes {
         }
     }
 
-    /// The next outcome of a request.
+    /// Returns the next pending outcome of a mailbox request.
     pub fn poll(&mut self) -> Option<(Ticket, Connection, Outcome)> {
         self.outcomes.pop_front()
     }
 
-    /// Whether a mailbox has nothing but one receiver that waits.
+    /// Returns whether a mailbox is empty and has exactly one waiting receiver.
     pub fn is_awaited(&self, mailbox: &str) -> bool {
         self.boxes
             .get(mailbox)
             .is_some_and(|the_box| the_box.letters.is_empty() && the_box.receivers.len() == 1)
     }
 
-    /// Messages that are kept, or that receivers have not acknowledged.
+    /// Returns the number of queued or unacknowledged messages.
     pub fn message_count(&self) -> usize {
         self.letters.len()
     }
 
-    /// All mailboxes, by name.
+    /// Lists all mailboxes, sorted by name.
     pub fn entries(&self) -> Vec<Listed> {
         let mut entries: Vec<_> = self
             .boxes
@@ -377,7 +383,7 @@ impl Mailboxes {
         self.by_connection.range(all).map(|(_, ticket)| *ticket).collect()
     }
 
-    /// Keeps what there is room for, and gives receivers what is there.
+    /// Stores blocked messages as space allows, and delivers messages to waiting receivers.
     fn settle(&mut self, mailbox: &Arc<str>) {
         loop {
             self.keep(mailbox);
@@ -417,7 +423,7 @@ impl Mailboxes {
         }
     }
 
-    /// Gives the first message to the first receiver; false if there is nothing to give, or nobody to take it.
+    /// Delivers the first message to the first reachable receiver. Returns `false` if either is missing.
     fn deliver(&mut self, mailbox: &Arc<str>) -> bool {
         let Some(the_box) = self.boxes.get_mut(mailbox) else {
             return false;
@@ -459,7 +465,7 @@ impl Mailboxes {
         true
     }
 
-    /// Whose request this was waits no more.
+    /// Cleans up a request whose client has stopped waiting.
     fn abandon(&mut self, ticket: Ticket) {
         if let Some(receiver) = self.receivers.remove(&ticket) {
             self.by_connection.remove(&(receiver.connection, ticket));
@@ -475,7 +481,7 @@ impl Mailboxes {
         let Some(letter) = self.letters.get_mut(&ticket) else {
             return;
         };
-        // Without its caller there is nobody to answer a call.
+        // A call without its caller is dropped, since the reply would have no recipient.
         if !letter.is_call() && (letter.receiver.is_some() || letter.is_kept) {
             letter.is_orphan = true;
             self.by_connection.remove(&(letter.message.connection, ticket));
@@ -509,7 +515,8 @@ impl Mailboxes {
         Some(letter)
     }
 
-    /// What a receiver has not acknowledged goes back to where it was. Its callers hear that there will be no answer.
+    /// Requeues a receiver's unacknowledged messages at their original positions, and fails its unanswered
+    /// calls.
     fn give_back(&mut self, connection: Connection) {
         let all = (connection, Ticket(0))..=(connection, Ticket(u64::MAX));
         let held: Vec<_> = self.in_hand.range(all).map(|(_, ticket)| *ticket).collect();
@@ -522,7 +529,7 @@ impl Mailboxes {
             letter.receiver = None;
             if letter.is_call() || letter.is_orphan && !letter.is_kept {
                 self.outcomes.extend(letter.outcome(Outcome::ReceiverGone));
-                // No mailbox has it.
+                // The message no longer counts against any mailbox.
                 letter.is_kept = false;
                 self.remove_letter(ticket);
                 continue;

@@ -1,48 +1,51 @@
-//! The binder: services by name.
+//! The service registry.
 //!
-//! A service is registered for as long as its connection lasts. Clients ask once, and may watch a name: they are told when one of its services
-//! ends, or when there is another. Of several services with one name each client gets the one that was given to nobody for longest first.
+//! A service stays registered for the lifetime of its connection. Clients look a name up and may watch it to
+//! be notified when its services start or stop. If several services share a name, a lookup lists the least
+//! recently chosen one first.
 //!
-//! Input: [`publish`](Names::publish), [`find`](Names::find), [`watch`](Names::watch), [`leave`](Names::leave), [`cut_off`](Names::cut_off),
-//! [`reached`](Names::reached). Output: [`poll`](Names::poll) until it gives nothing.
+//! Feed input with [`publish`](Names::publish), [`find`](Names::find), [`watch`](Names::watch),
+//! [`leave`](Names::leave), [`cut_off`](Names::cut_off) and [`reached`](Names::reached). Then call
+//! [`poll`](Names::poll) until it returns `None`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::{Connection, Ticket, Time};
 
-/// Most services, and most watches.
+/// Maximum number of services, and separately of watches.
 pub const SERVICES_MAX: usize = 16_384;
 
-/// A service that runs.
+/// A registered service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Its unique id: no other service ever has it.
+    /// The service's unique id, which is never reused.
     pub id: u64,
-    /// Its name.
+    /// The service's name.
     pub key: Arc<str>,
-    /// Its version; may be empty.
+    /// The service's version, which may be empty.
     pub version: String,
-    /// Where it serves, in words that its clients understand; may be empty.
+    /// The service's address in a format that its clients understand, which may be empty.
     pub address: String,
-    /// Its process.
+    /// The pid of the process that registered the service.
     pub pid: u32,
-    /// The homes that may find it, by their keys; none: all.
+    /// Keys of the homes that may find the service. If empty, all may.
     pub homes: Vec<String>,
-    /// Its connection.
+    /// The connection that registered the service.
     pub connection: Connection,
-    /// Since when it is registered.
+    /// The time of registration.
     pub since: Time,
 }
 
 impl Service {
-    /// Whether a client of this home may know of it. A client without a home is one of the hub's own machine.
+    /// Returns whether the service is visible to a client of `home`. `None` denotes a client on the hub's own
+    /// machine.
     pub fn is_open_to(&self, home: Option<&str>) -> bool {
         self.homes.is_empty() || home.is_none_or(|home| self.homes.iter().any(|other| other == home))
     }
 }
 
-/// Someone who wants to know of changes to a name.
+/// A client's subscription to changes of a service name.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Watch {
     key: Arc<str>,
@@ -51,32 +54,32 @@ struct Watch {
     home: Option<String>,
 }
 
-/// Which service.
+/// A service lookup query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Query {
-    /// One with this name, and a version that begins so (`2` is any `2.x`); an empty version is any.
+    /// Matches by name and version prefix: `2` matches any `2.x`, and an empty version matches any.
     Key(Arc<str>, String),
-    /// The one with this id.
+    /// Matches the service with this id.
     Id(u64),
-    /// Those of this process.
+    /// Matches the services registered by this pid.
     Pid(u32),
 }
 
-/// Why nothing was found.
+/// The reason why a lookup found no service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Missing {
     /// There is no such service.
     Service,
-    /// There are some with other versions.
+    /// The name is registered only with these other versions.
     Version(Vec<String>),
 }
 
-/// What someone who watches a name is told.
+/// A notification to the watchers of a service name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// There is another service.
+    /// A service was registered or became reachable again.
     Came(Service),
-    /// The service has ended, or cannot be reached.
+    /// A service ended or became unreachable.
     Gone(Service),
 }
 
@@ -84,11 +87,11 @@ pub enum Change {
 struct Registered {
     service: Service,
     is_cut_off: bool,
-    /// When it was given to a client last.
+    /// Sequence number of the last lookup that listed this service first, for round-robin ordering.
     given: u64,
 }
 
-/// All services.
+/// The registry of services and their watchers.
 #[derive(Debug, Default)]
 pub struct Names {
     services: BTreeMap<u64, Registered>,
@@ -98,22 +101,22 @@ pub struct Names {
 }
 
 impl Names {
-    /// True if there is room for another service or watch.
+    /// Returns whether the registry can accept another service or watch.
     pub fn has_room(&self) -> bool {
         self.services.len().max(self.watches.len()) < SERVICES_MAX
     }
 
-    /// How many services run.
+    /// Returns the number of registered services.
     pub fn count(&self) -> usize {
         self.services.len()
     }
 
-    /// True if there is a service with this id.
+    /// Returns whether a service with this id is registered.
     pub fn has(&self, id: u64) -> bool {
         self.services.contains_key(&id)
     }
 
-    /// A service begins. Its id must be new.
+    /// Registers a service, whose id must be new.
     pub fn publish(&mut self, service: Service) {
         self.tell(&service, Change::Came);
         let registered = Registered {
@@ -124,7 +127,8 @@ impl Names {
         self.services.insert(registered.service.id, registered);
     }
 
-    /// Services that fit and are open to the client's home, the one that it should take first.
+    /// Returns the reachable services that match `query` and are visible to `home`, least recently chosen
+    /// first.
     pub fn find(&mut self, query: &Query, home: Option<&str>) -> Result<Vec<Service>, Missing> {
         let reachable = self.services.values().filter(|registered| !registered.is_cut_off);
         let (mut found, mut others) = (Vec::new(), Vec::new());
@@ -162,7 +166,7 @@ impl Names {
         Ok(found.into_iter().map(|(_, service)| service).collect())
     }
 
-    /// All services, by name.
+    /// Returns all services sorted by name, each with a flag that is set if it is unreachable.
     pub fn all(&self) -> Vec<(Service, bool)> {
         let mut all: Vec<_> = self
             .services
@@ -173,7 +177,7 @@ impl Names {
         all
     }
 
-    /// Someone wants to know of changes to a name.
+    /// Subscribes a client to changes of the service name `key`.
     pub fn watch(&mut self, key: &Arc<str>, connection: Connection, ticket: Ticket, home: Option<String>) {
         self.watches.insert(Watch {
             key: Arc::clone(key),
@@ -183,13 +187,13 @@ impl Names {
         });
     }
 
-    /// Someone does not want to know any more.
+    /// Cancels a client's watch on a service name.
     pub fn unwatch(&mut self, connection: Connection, ticket: Ticket) {
         self.watches
             .retain(|watch| (watch.connection, watch.ticket) != (connection, ticket));
     }
 
-    /// A connection has ended, and its services with it. Gives those.
+    /// Removes a closed connection's watches and services, and returns the services.
     pub fn leave(&mut self, connection: Connection) -> Vec<Service> {
         self.watches.retain(|watch| watch.connection != connection);
         let of_it = |registered: &&Registered| registered.service.connection == connection;
@@ -212,17 +216,17 @@ impl Names {
         gone
     }
 
-    /// A connection's process cannot be reached: nobody is sent there.
+    /// Marks a connection's services as unreachable, which hides them from lookups.
     pub fn cut_off(&mut self, connection: Connection) {
         self.set_cut_off(connection, true);
     }
 
-    /// It can be reached again.
+    /// Marks a connection's services as reachable again.
     pub fn reached(&mut self, connection: Connection) {
         self.set_cut_off(connection, false);
     }
 
-    /// The next change that someone is told.
+    /// Returns the next pending notification for a watcher.
     pub fn poll(&mut self) -> Option<(Connection, Ticket, Change)> {
         self.changes.pop_front()
     }
@@ -247,7 +251,7 @@ impl Names {
     }
 }
 
-/// True if a service of version `has` does for a client that wants `wanted`.
+/// Returns whether the version `has` satisfies a request for `wanted`.
 fn version_fits(wanted: &str, has: &str) -> bool {
     let rest = has.strip_prefix(wanted);
     wanted.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))

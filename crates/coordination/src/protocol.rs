@@ -1,16 +1,18 @@
-//! Messages between programs and the hub, on a `SOCK_SEQPACKET` socket.
+//! The wire format between programs and the hub, on a `SOCK_SEQPACKET` socket.
 //!
-//! A message is a line of words, and a body of any bytes behind its newline:
+//! A message is a header line of words, followed by a newline and an arbitrary binary body:
 //!
 //! ```text
 //! send orders wait=2.5 id=7
 //! Three of the blue ones, please.
 //! ```
 //!
-//! The first word says what it is. Others are flags, values (`key=value`), or the name of what it is about. In names and values `%` and two hexadecimal digits stand for a
-//! byte that would be mistaken: a blank, a control character, `%` or, in a name, `=`. What has `id=` is answered with the same.
+//! The first word is the verb. The others are the name of the target object, flags, or `key=value` pairs.
+//! Names and values percent-encode spaces, control characters and `%`; names also encode `=`. Replies echo a
+//! request's `id=`.
 //!
-//! A message that is longer than a packet may be says `length=`, the bytes of its body; the body goes on in the packets that follow, which have no line.
+//! A message that does not fit in one packet gives its body size as `length=`. The body continues in the
+//! following packets, which have no header line.
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
@@ -19,44 +21,44 @@ use thiserror::Error;
 
 use crate::mailboxes::MESSAGE_BYTES_MAX;
 
-/// Most bytes in a packet. Sockets of all usual settings take it.
+/// Maximum packet size, which fits the usual socket buffer settings.
 pub const PACKET_BYTES_MAX: usize = 128 << 10;
 
-/// Most bytes in a line, with its newline.
+/// Maximum length of a header line, including its newline.
 pub const LINE_BYTES_MAX: usize = 4096;
 
-/// Most bytes of a name as it is meant.
+/// Maximum length of a name in bytes, after unescaping.
 pub const NAME_BYTES_MAX: usize = 200;
 
-/// Why a message cannot be understood.
+/// An error in parsing a message.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProtocolError {
-    /// Its line is no line.
+    /// The header line is too long or is not UTF-8.
     #[error("a message must begin with a text line of at most {LINE_BYTES_MAX} bytes")]
     Line,
-    /// It is too long.
+    /// The message body is too long.
     #[error("a message is limited to {MESSAGE_BYTES_MAX} bytes")]
     Length,
-    /// What follows does not belong to it.
+    /// The packets contain more data than the declared length.
     #[error("a packet exceeds its message's declared length")]
     Excess,
-    /// A word is missing.
+    /// The request with this verb lacks its name.
     #[error("`{0}` needs a name")]
     Name(String),
-    /// A name that cannot be one.
+    /// The name is empty, too long or wrongly escaped.
     #[error("a name must be 1 to {NAME_BYTES_MAX} bytes of text")]
     BadName,
-    /// A value is not what it has to be.
+    /// The value of this key is not a valid number.
     #[error("`{0}` must be a number")]
     Number(&'static str),
 }
 
-/// A message's line.
+/// A view of a message's header line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Line<'a>(&'a str);
 
 impl<'a> Line<'a> {
-    /// From its text, without the newline.
+    /// Wraps the text of a header line, without its newline.
     pub fn new(text: &'a str) -> Self {
         Self(text)
     }
@@ -65,12 +67,12 @@ impl<'a> Line<'a> {
         self.0.split_ascii_whitespace()
     }
 
-    /// What the message is.
+    /// Returns the first word, which identifies the message type.
     pub fn verb(self) -> &'a str {
         self.words().next().unwrap_or_default()
     }
 
-    /// What it is about: the second word, if that is no value.
+    /// Returns the name of the target object: the second word, which must not be a `key=value` pair.
     pub fn name(self) -> Result<Cow<'a, str>, ProtocolError> {
         let word = self.words().nth(1).filter(|word| !word.contains('='));
         let word = word.ok_or_else(|| ProtocolError::Name(self.verb().to_owned()))?;
@@ -86,44 +88,44 @@ impl<'a> Line<'a> {
         self.words().skip(2).any(|word| word == flag)
     }
 
-    /// The value of a key.
+    /// Returns the unescaped value of `key`.
     pub fn value(self, key: &str) -> Option<Cow<'a, str>> {
         let of_key = |word: &'a str| word.strip_prefix(key)?.strip_prefix('=');
         unescape(self.words().skip(1).find_map(of_key)?)
     }
 
-    /// The same, as a number.
+    /// Parses the value of `key` as a number.
     pub fn number<T: std::str::FromStr>(self, key: &'static str) -> Result<Option<T>, ProtocolError> {
         let parse = |value: Cow<'_, str>| value.parse().map_err(|_| ProtocolError::Number(key));
         self.value(key).map(parse).transpose()
     }
 }
 
-/// Makes a message's line.
+/// A builder for a message's header line.
 #[derive(Debug, Clone)]
 pub struct LineWriter(String);
 
 impl LineWriter {
-    /// Begins with what it is.
+    /// Starts a header line with `verb`.
     pub fn new(verb: &str) -> Self {
         let mut line = String::with_capacity(64);
         line.push_str(verb);
         Self(line)
     }
 
-    /// What it is about, or a flag.
+    /// Appends an escaped name or flag.
     pub fn word(mut self, word: &str) -> Self {
         self.0.push(' ');
         escape(word, true, &mut self.0);
         self
     }
 
-    /// A flag, if it is set.
+    /// Appends `flag` if `is_set` is true.
     pub fn flag(self, flag: &str, is_set: bool) -> Self {
         if is_set { self.word(flag) } else { self }
     }
 
-    /// A value.
+    /// Appends `key=value`, escaping the value.
     pub fn value(mut self, key: &str, value: impl Display) -> Self {
         let _ = write!(self.0, " {key}=");
         let start = self.0.len();
@@ -135,7 +137,7 @@ impl LineWriter {
         self
     }
 
-    /// A value, if there is one.
+    /// Appends `key=value` if `value` is `Some`.
     pub fn maybe(self, key: &str, value: Option<impl Display>) -> Self {
         match value {
             Some(value) => self.value(key, value),
@@ -143,7 +145,7 @@ impl LineWriter {
         }
     }
 
-    /// The line, without a newline.
+    /// Returns the finished line, without a newline.
     pub fn finish(self) -> String {
         self.0
     }
@@ -183,8 +185,9 @@ fn unescape(word: &str) -> Option<Cow<'_, str>> {
     String::from_utf8(bytes).ok().map(Cow::Owned)
 }
 
-/// Cuts a message into packets: the first has the line and the beginning of the body, those that follow are slices of the body.
-/// Gives the line as it has to be, with its newline, and how many bytes of the body go with it.
+/// Builds the start of a message's first packet. Returns the header line, with `length=` if needed and its
+/// newline, and the number of body bytes that fit in the same packet. The rest of the body is sent in packets
+/// without a header.
 pub fn first_packet(line: &str, body: &[u8]) -> (Vec<u8>, usize) {
     let mut first = Vec::with_capacity(line.len() + 24);
     first.extend_from_slice(line.as_bytes());
@@ -196,15 +199,15 @@ pub fn first_packet(line: &str, body: &[u8]) -> (Vec<u8>, usize) {
     (first, with_it)
 }
 
-/// Puts packets together to messages.
+/// Reassembles packets into messages.
 #[derive(Debug, Default)]
 pub struct Assembler {
-    /// A message that is not whole: its line, and what has come of its body.
+    /// The incomplete message: its header line, the body received so far, and the full body length.
     part: Option<(String, Vec<u8>, usize)>,
 }
 
 impl Assembler {
-    /// Takes a packet; gives the message that it ends.
+    /// Consumes a packet and returns the message that it completes, if any.
     pub fn packet(&mut self, packet: &[u8]) -> Result<Option<(String, Vec<u8>)>, ProtocolError> {
         let (line, mut body, length) = match self.part.take() {
             Some((line, mut body, length)) => {
@@ -215,7 +218,7 @@ impl Assembler {
                 let end = packet.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n');
                 let (line, body) = match end {
                     Some(end) => (&packet[..end], &packet[end + 1..]),
-                    // A line alone may do without its newline.
+                    // A header line without a body may omit its newline.
                     None if packet.len() < LINE_BYTES_MAX => (packet, &[][..]),
                     None => return Err(ProtocolError::Line),
                 };

@@ -1,4 +1,4 @@
-//! What clients are told.
+//! The hub's replies and notifications to clients.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::names::{Change, Missing, Service};
 use crate::protocol::LineWriter;
 use crate::{Connection, Ticket};
 
-/// Most bytes of events in one answer. Whoever wants more asks again.
+/// Approximate limit on the size of the events in one `log` reply. Clients send another request for more.
 const LOG_BYTES_MAX: usize = 512 << 10;
 
 impl Hub {
-    /// Turns what the parts have come to into messages.
+    /// Converts the pending outcomes of lock, mailbox, service and log requests into messages to clients.
     pub(super) fn settle(&mut self, now: Now) {
         while let Some((ticket, connection, outcome)) = self.locks.poll() {
             self.tell_lock(now, ticket, connection, outcome);
@@ -203,7 +203,7 @@ impl Hub {
         }
     }
 
-    /// A line for each lock, mailbox or service.
+    /// Returns a listing with one line per lock request, mailbox or service, as selected by `what`.
     pub(super) fn list(&self, now: Now, what: &str, home: Option<&str>) -> String {
         let mut text = String::new();
         let mut add = |line: LineWriter| {

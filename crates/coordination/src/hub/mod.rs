@@ -1,14 +1,15 @@
-//! Locks, mailboxes, names and the log of events behind one protocol.
+//! The hub: a server for locks, mailboxes, service names and the event log behind one protocol.
 //!
-//! Input: [`open`](Hub::open), [`message`](Hub::message), [`close`](Hub::close), [`cut_off`](Hub::cut_off), [`reached`](Hub::reached), and
-//! [`advance`](Hub::advance) at the time that [`deadline`](Hub::deadline) names. Output: [`poll`](Hub::poll) until it gives nothing.
+//! Feed input with [`open`](Hub::open), [`message`](Hub::message), [`close`](Hub::close),
+//! [`cut_off`](Hub::cut_off) and [`reached`](Hub::reached), and call [`advance`](Hub::advance) at the time
+//! returned by [`deadline`](Hub::deadline). Then call [`poll`](Hub::poll) until it returns `None`.
 //!
-//! | request | answers |
+//! | request | replies |
 //! |---|---|
-//! | `lock NAME [shared] [wait=S] [lease=S] [notify]` | `granted token=N`, later perhaps `lost`, and with `notify` `wanted` when somebody waits; or `timeout` |
+//! | `lock NAME [shared] [wait=S] [lease=S] [notify]` | `granted token=N`, possibly followed by `lost` and, with `notify`, by `wanted` when another client waits; or `timeout` |
 //! | `unlock NAME` | `ok`; `error` |
 //! | `holds NAME token=N` | `yes`; `no` |
-//! | `raise NAME token=N`, of a holder | `ok`: that is its fencing number now, and all later ones are higher |
+//! | `raise NAME token=N`, from a holder | `ok`: N is now the holder's fencing token, and all later ones are higher |
 //! | `locks` | `locks`, with a line for each holder and waiter |
 //! | `send NAME [wait=S] [direct] [ack=none\|kept\|received]` | `sent`; `full`; `nobody`; `timeout`; `gone` |
 //! | `call NAME [wait=S] [direct]` | `answer`; `full`; `nobody`; `timeout`; `gone` |
@@ -19,11 +20,12 @@
 //! | `find [NAME] [version=V] [service=ID] [pid=N] [wait=S] [watch]` | `found`, with a line for each; `missing`; later `came` and `gone` |
 //! | `services` | `services`, with a line for each |
 //! | `log [after=T] [wait=S]` | `log`, with a line for each event |
-//! | `cancel id=X` | what the request comes to, or nothing |
-//! | `from KEY`, first of all | nothing: the client is one of this home, and stays so |
+//! | `cancel id=X` | none, although the request's own reply may still arrive |
+//! | `from KEY`, as the first request | none: permanently marks the client as belonging to this home |
 //!
-//! Every request may have `id=`, which its answers repeat, and `time=`, a logical time that it is later than. Times are seconds. Without `wait=` a
-//! request waits for ever, and with `wait=0` not at all. What a connection holds goes with it.
+//! Any request may carry `id=`, which its replies echo, and `time=`, a logical time that the request is
+//! ordered after. Durations are in seconds. A request without `wait=` waits forever, and one with `wait=0`
+//! does not wait. Closing a connection releases everything that it holds.
 
 mod answers;
 mod requests;
@@ -38,45 +40,45 @@ use crate::names::{Names, Query};
 use crate::protocol::LineWriter;
 use crate::{Connection, Ticket, Time};
 
-/// Requests that a connection may have open.
+/// Maximum number of outstanding requests per connection.
 pub const OPEN_MAX: usize = 1024;
 
 /// A message for a client.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// Whom it is for.
+    /// The connection to send the message on.
     pub connection: Connection,
-    /// Its line.
+    /// The message's header line.
     pub line: String,
-    /// Its body.
+    /// The message's payload, if any.
     pub body: Option<Arc<Vec<u8>>>,
 }
 
-/// The time, by both clocks.
+/// The current monotonic and wall-clock times.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
-    /// That of time limits.
+    /// Monotonic time, used for timeouts.
     pub time: Time,
-    /// That of people: milliseconds since 1970.
+    /// Wall-clock time for display, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
-/// A client.
+/// The state of one connected client.
 #[derive(Debug)]
 struct Peer {
     pid: u32,
-    /// The key of the home that it comes from, if that is another.
+    /// The key of the client's home, if the client is remote.
     home: Option<String>,
-    /// The mailbox whose socket it has come by.
+    /// The mailbox that the client is bound to, if it connected through that mailbox's own socket.
     mailbox: Option<Arc<str>>,
     open: BTreeSet<Ticket>,
 }
 
-/// A request that is not done with.
+/// An outstanding request.
 #[derive(Debug)]
 struct Asked {
     connection: Connection,
-    /// What its answers repeat.
+    /// The client's request id, echoed in replies.
     id: Option<String>,
     what: What,
 }
@@ -85,7 +87,7 @@ struct Asked {
 enum What {
     Lock {
         name: Arc<str>,
-        /// The fencing number, once it holds the lock.
+        /// The fencing token, once the lock has been granted.
         token: Option<u64>,
     },
     Send(Arc<str>),
@@ -102,12 +104,12 @@ enum What {
     },
 }
 
-/// All that clients of one authority share.
+/// The state of a coordination server: its clients, locks, mailboxes, services and event log.
 #[derive(Debug)]
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
     asked: HashMap<Ticket, Asked>,
-    /// Those of `asked` that wait for a service or an event.
+    /// The requests waiting for a service. `reading_log` holds those waiting for an event.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
     locks: LockTable,
@@ -120,7 +122,8 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// One without clients. The seed decides which ids services get; logical time goes on from `clock`.
+    /// Creates a hub without clients. `seed` determines the service ids, and logical time continues from
+    /// `clock`.
     pub fn new(seed: u64, clock: u64) -> Self {
         Self {
             peers: HashMap::new(),
@@ -137,28 +140,30 @@ impl Hub {
         }
     }
 
-    /// True if it should get [fencing numbers](Self::add_tokens) before the next message.
+    /// Returns whether the hub should be given more [fencing tokens](Self::add_tokens) before the next
+    /// message.
     pub fn wants_tokens(&self) -> bool {
         self.locks.tokens_left() == 0
     }
 
-    /// True if somebody may wait for a lock only because it has no [fencing numbers](Self::add_tokens).
+    /// Returns whether a lock request may be blocked only because the hub has run out of [fencing
+    /// tokens](Self::add_tokens).
     pub fn lacks_tokens(&self) -> bool {
         self.locks.lacks_tokens()
     }
 
-    /// The first fencing number that it cannot give.
+    /// Returns the exclusive upper bound of the hub's available fencing tokens.
     pub fn tokens_end(&self) -> u64 {
         self.locks.tokens_end()
     }
 
-    /// Gives it fencing numbers that are higher than all that were ever used.
+    /// Supplies a new range of fencing tokens, which must be higher than any used before.
     pub fn add_tokens(&mut self, now: Now, tokens: std::ops::Range<u64>) {
         self.locks.add_tokens(now.time, tokens);
         self.settle(now);
     }
 
-    /// A client has come; by a mailbox's own socket perhaps.
+    /// Registers a new client. `mailbox` is set if it connected through that mailbox's own socket.
     pub fn open(&mut self, connection: Connection, pid: u32, mailbox: Option<Arc<str>>) {
         let peer = Peer {
             pid,
@@ -169,7 +174,7 @@ impl Hub {
         self.peers.insert(connection, peer);
     }
 
-    /// A client has gone.
+    /// Removes a disconnected client and releases everything that it holds.
     pub fn close(&mut self, now: Now, connection: Connection) {
         let Some(peer) = self.peers.remove(&connection) else {
             return;
@@ -196,7 +201,7 @@ impl Hub {
         self.settle(now);
     }
 
-    /// A client's process cannot be reached: its machine is cut off.
+    /// Marks a client as unreachable because the link to its machine is down.
     pub fn cut_off(&mut self, now: Now, connection: Connection) {
         self.locks.cut_off(now.time, connection);
         self.mailboxes.cut_off(now.time, connection);
@@ -204,7 +209,7 @@ impl Hub {
         self.settle(now);
     }
 
-    /// It can be reached again.
+    /// Marks a client as reachable again.
     pub fn reached(&mut self, now: Now, connection: Connection) {
         self.locks.reached(now.time, connection);
         self.mailboxes.reached(connection);
@@ -212,20 +217,22 @@ impl Hub {
         self.settle(now);
     }
 
-    /// Something has happened elsewhere; its logical time.
+    /// Logs an event that occurred outside the hub and returns its logical time.
     pub fn record(&mut self, now: Now, kind: Kind, pid: u32, text: String) -> u64 {
         let time = self.log.record(now.wall_ms, kind, pid, text);
         self.settle(now);
         time
     }
 
-    /// Whether their mailbox's messages need not pass here for a while ([`circuits`](crate::circuits)): of the two that use it, the `back` waits for one, and the `front` for nothing.
+    /// Returns whether two clients of `mailbox` can bypass the hub ([`circuits`](crate::circuits)). The
+    /// receiver `back` must be waiting for a message, and the sender `front` must have no outstanding
+    /// request.
     pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
         let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
         (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)
     }
 
-    /// A message has not passed here: from whom, to whom, and its length.
+    /// Logs a message that bypassed the hub, given the pids of its sender and receiver and its length.
     pub fn record_passed(&mut self, now: Now, mailbox: &str, (from, to): (u32, u32), bytes: u32) {
         self.last_ticket += 1;
         let number = self.last_ticket;
@@ -236,7 +243,7 @@ impl Hub {
         self.settle(now);
     }
 
-    /// When [`advance`](Self::advance) has something to do.
+    /// Returns the time at which [`advance`](Self::advance) must next be called.
     pub fn deadline(&self) -> Option<Time> {
         let until = |ticket: &Ticket| match &self.asked.get(ticket)?.what {
             What::Find { until, .. } | What::Log { until, .. } => *until,
@@ -247,35 +254,35 @@ impl Hub {
         own.chain(others.into_iter().flatten()).min()
     }
 
-    /// Does what is due.
+    /// Processes expired timeouts and leases.
     pub fn advance(&mut self, now: Now) {
         self.locks.advance(now.time);
         self.mailboxes.advance(now.time);
         self.settle(now);
     }
 
-    /// The next message for a client.
+    /// Returns the next message to send to a client.
     pub fn poll(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Clients, and messages that no receiver has acknowledged: while there are any, the hub is in use.
+    /// Returns whether the hub has clients or unacknowledged messages.
     pub fn is_in_use(&self) -> bool {
         !self.peers.is_empty() || self.mailboxes.message_count() > 0
     }
 
-    /// How many locks are held, services published and messages kept.
+    /// Returns the total number of held locks, published services and stored messages.
     pub fn holdings(&self) -> usize {
         self.locks.held() + self.names.count() + self.mailboxes.message_count()
     }
 
-    /// The number of the last request.
+    /// Returns the ticket number of the most recent request.
     #[cfg(test)]
     pub(crate) fn last_ticket(&self) -> u64 {
         self.last_ticket
     }
 
-    /// A new request of a client.
+    /// Registers an outstanding request and returns its ticket.
     fn ask(&mut self, connection: Connection, id: Option<String>, what: What) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
@@ -287,7 +294,7 @@ impl Hub {
         ticket
     }
 
-    /// A request is done with.
+    /// Removes an outstanding request and returns it.
     fn finish(&mut self, ticket: Ticket) -> Option<Asked> {
         let asked = self.asked.remove(&ticket)?;
         self.finding.remove(&ticket);

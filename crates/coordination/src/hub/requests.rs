@@ -1,4 +1,4 @@
-//! What clients ask for.
+//! Parsing and dispatch of client requests to the hub.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use crate::names::{Query, Service};
 use crate::protocol::{Line, LineWriter, ProtocolError};
 use crate::{Connection, Ticket, Time};
 
-/// How long who holds a lock keeps it while it is cut off, if it does not say.
+/// The default lease: how long an unreachable holder retains its lock.
 pub const LEASE_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The shortest lease. Home and node notice a lost connection within some two seconds of each other, and a node then stops its guests: with less, the
-/// next holder could meet the last.
+/// The minimum lock lease. Home and node detect a lost connection within about two seconds of each other, and
+/// the node then stops its guests. With a shorter lease, the next holder could overlap with the previous one.
 pub const LEASE_MIN: Duration = Duration::from_secs(3);
 
-/// The longest time limit; what is longer is as good as none.
+/// Timeouts of this length or more are treated as infinite.
 const TIME_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// Why a request is refused.
+/// The reason for refusing a request.
 enum Refusal {
     Malformed(ProtocolError),
     Unknown,
@@ -36,7 +36,7 @@ impl From<ProtocolError> for Refusal {
 }
 
 impl Hub {
-    /// A client's message.
+    /// Handles a message from a client.
     pub fn message(&mut self, now: Now, connection: Connection, text: &str, body: Vec<u8>) {
         let line = Line::new(text);
         let id = line.value("id").map(|id| id.into_owned());
@@ -192,7 +192,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Gives a lock back, or ceases to wait for it.
+    /// Releases a lock or cancels the wait for it.
     fn release(&mut self, now: Now, connection: Connection, ticket: Ticket) {
         if let Some(asked) = self.finish(ticket)
             && let What::Lock {
@@ -361,7 +361,7 @@ impl Hub {
     }
 }
 
-/// The unique id of a service.
+/// Parses the hexadecimal `service=` id of a request.
 fn service_id(line: Line<'_>) -> Result<Option<u64>, ProtocolError> {
     let parse = |text: std::borrow::Cow<'_, str>| u64::from_str_radix(&text, 16);
     let id = line.value("service").map(parse).transpose();
@@ -378,7 +378,7 @@ fn seconds(line: Line<'_>, key: &'static str) -> Result<Option<Duration>, Protoc
     Ok(Some(Duration::try_from_secs_f64(seconds).unwrap_or(TIME_MAX)))
 }
 
-/// Until when a request waits.
+/// Returns the deadline given by a request's `wait=` value, if any.
 fn until(now: Time, line: Line<'_>) -> Result<Option<Time>, ProtocolError> {
     let wait = seconds(line, "wait")?.filter(|wait| *wait < TIME_MAX);
     Ok(wait.map(|wait| now + wait))

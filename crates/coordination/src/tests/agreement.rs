@@ -1,7 +1,7 @@
-//! Homes that share a lock of three nodes, over a network that fails in every way, while nodes are killed.
+//! Simulates homes that share a majority lock on three nodes, with network faults and node crashes.
 //!
-//! Whoever has the lock counts in a register that checks fencing numbers; that has to be linearizable. Without lost datagrams nobody may have the lock while another one still does
-//! something under it, either.
+//! The lock holder increments a register that checks fencing tokens, and the history must be linearizable. In
+//! runs without packet loss, critical sections must also never overlap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,36 +18,37 @@ use crate::{Connection, Time};
 const NODES: usize = 3;
 const HOMES: usize = 4;
 
-/// How long a node that was killed gives no lock.
+/// How long a restarted node refuses to grant locks.
 const CLOSED: Duration = Duration::from_secs(12);
 
-/// How long a command may take to end that has lost its lock, and how long what it has written may be under way.
+/// Maximum time for a command to exit after losing its lock, and maximum delay of its in-flight writes.
 const END_TIME_MAX_MS: u64 = 5_000;
 const LATE_TIME_MAX_MS: u64 = 40_000;
 
-/// How long it may take until the lock has gone round again, once nothing fails any more.
+/// Time allowed for the lock to be acquired again after all faults have ended.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Fencing numbers that a node reserves at a time: few, so that it runs out of them often.
+/// Number of fencing tokens that a node reserves at a time. It is small so that nodes often run out.
 const RESERVED: u64 = 16;
 
 struct Node {
     hub: Hub,
-    /// When it gives locks again.
+    /// The time at which a restarted node starts granting locks again.
     opens: Option<Time>,
-    /// The first fencing number that it has not reserved; this outlasts it.
+    /// The first unreserved fencing token. This value survives a crash of the node.
     tokens: u64,
 }
 
 impl Node {
-    /// Gives the hub new fencing numbers, all higher than `least`.
+    /// Supplies the hub with new fencing tokens, all higher than `least`.
     fn reserve_above(&mut self, now: Now, least: u64) {
         let first = self.tokens.max(least + 1);
         self.tokens = first + RESERVED;
         self.hub.add_tokens(now, first..self.tokens);
     }
 
-    /// As an agent does, it reserves numbers before its hub hears of a higher one than it has.
+    /// Passes a request to the hub. Like the real agent, first reserves more fencing tokens if a `raise`
+    /// exceeds the hub's range.
     fn hear(&mut self, now: Now, connection: Connection, text: &str) {
         let line = Line::new(text);
         if line.verb() == "raise"
@@ -60,7 +61,7 @@ impl Node {
     }
 }
 
-/// What a home does.
+/// A simulated home's progress in using the lock.
 enum State {
     Idle,
     Waits,
@@ -71,9 +72,9 @@ struct Home {
     state: State,
     agreement: Option<Agreement>,
     connections: [Option<u64>; NODES],
-    /// It has lost the lock, and ends what it did by then.
+    /// The time at which the home's command exits after losing the lock.
     ends: Option<Time>,
-    /// When it does something next.
+    /// The time of the home's next action.
     due: Time,
     call: usize,
 }
@@ -84,7 +85,7 @@ struct World {
     is_lossy: bool,
     nodes: Vec<Node>,
     homes: Vec<Home>,
-    /// Whose a connection is.
+    /// The home and node indices of each connection.
     ends: BTreeMap<u64, (usize, usize)>,
     register: Register,
     history: Vec<(usize, Act<Use>)>,
@@ -121,7 +122,7 @@ impl World {
             world.nodes.push(Node {
                 hub: Hub::new(seed + number, 0),
                 opens: Some(Time::ZERO),
-                // They have given different numbers of locks before.
+                // Start each node at a different fencing token, as if after earlier grants.
                 tokens: 1 + 1000 * number,
             });
         }
@@ -135,7 +136,7 @@ impl World {
         }
     }
 
-    /// Goes on to the next thing that happens.
+    /// Advances the simulation to the next event.
     fn step(&mut self) {
         let hubs = self
             .nodes
@@ -177,7 +178,7 @@ impl World {
         self.deliver();
     }
 
-    /// What nodes and homes have to say goes out.
+    /// Sends the pending output of all nodes and homes.
     fn deliver(&mut self) {
         for node in &mut self.nodes {
             while let Some(output) = node.hub.poll() {
@@ -244,7 +245,7 @@ impl World {
             Action::Failed(_) if matches!(self.homes[index].state, State::Holds { .. }) => {
                 self.lost += 1;
                 if self.is_lossy {
-                    // What it has written is still under way.
+                    // Simulate a write that is still in flight.
                     self.homes[index].due = now + Duration::from_millis(self.random.below(LATE_TIME_MAX_MS));
                 } else {
                     self.homes[index].ends =
@@ -255,11 +256,11 @@ impl World {
         }
     }
 
-    /// A machine or a way fails, or is found again.
+    /// Randomly crashes a node, or breaks or restores network paths.
     fn fail(&mut self) {
         let node = self.random.below(NODES as u64) as usize;
         if self.random.one_in(4) {
-            // It is killed, with all that it knows but its fencing numbers.
+            // The node crashes and loses all state except its fencing token counter.
             let seed = self.random.below(u64::MAX);
             self.nodes[node].hub = Hub::new(seed, 0);
             self.nodes[node].opens = Some(self.network.now + CLOSED);
@@ -275,7 +276,7 @@ impl World {
         } else {
             let home = self.random.below(HOMES as u64) as usize;
             let is_cut = self.random.one_in(2);
-            // A whole home, or one way.
+            // Affect either all paths of the home or just one.
             let nodes = if self.random.one_in(2) {
                 0..NODES
             } else {
@@ -285,12 +286,13 @@ impl World {
         }
     }
 
-    /// Ends all faults, and checks that homes get the lock then. Before, a seed may leave no home a majority.
+    /// Ends all faults and checks that homes then acquire the lock. While faults last, some seeds leave no
+    /// home with a majority.
     fn recover(&mut self) {
         let end = self.network.now + RECOVERY_TIME_MAX;
         self.faults = end;
         self.network.heal();
-        // One write may be under way already.
+        // Require two writes, since one may already be in flight.
         let wanted = self.register.value + 2;
         while self.register.value < wanted {
             assert!(self.network.now < end, "no client gets the lock");
@@ -298,7 +300,7 @@ impl World {
         }
     }
 
-    /// The home ends what it did, and its connections.
+    /// Records the result of a home's operation and closes its connections.
     fn finish(&mut self, index: usize, result: Use) {
         let now = self.network.now;
         let home = &mut self.homes[index];
@@ -314,7 +316,7 @@ impl World {
         }
     }
 
-    /// A home goes on with what it does. One that is cut off still reaches the register.
+    /// Performs a home's next action. A partitioned home can still reach the register.
     fn act(&mut self, index: usize) {
         let now = self.network.now;
         if self.homes[index].ends.is_some_and(|ends| ends <= now) {
@@ -366,7 +368,7 @@ impl World {
     }
 }
 
-/// Writers that were refused, and locks that were lost.
+/// Runs one simulation and returns the numbers of rejected writers and lost locks.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut world = World::new(seed);
     for _ in 0..steps {
@@ -391,7 +393,7 @@ fn a_lock_of_three_nodes_is_linearizable() {
     run_all(20, 5000, run);
 }
 
-/// A million steps.
+/// Runs the majority lock simulation for a million steps.
 #[test]
 #[ignore = "long run"]
 fn a_lock_of_three_nodes_is_linearizable_for_long() {

@@ -1,6 +1,8 @@
-//! Two clients whose messages pass their hub or not, in turn: they are lent at random moments and given back at others, also because somebody else comes or one of them ends.
+//! Simulates two mailbox clients that switch at random between the hub and a direct circuit, as when a third
+//! client arrives or one of them exits.
 //!
-//! Each message arrives once and in order, whichever way it took, and each call has its own answer. Some reads poll the connection first, and sleep until they are woken.
+//! Each message must arrive exactly once and in order on either path, and each call must get its own reply.
+//! Some reads first poll the connection and sleep until woken.
 
 use std::collections::VecDeque;
 
@@ -19,25 +21,27 @@ struct World {
     hub: Hub,
     now: u64,
     is_call: bool,
-    /// The ends while they are lent, and what is on its way to each.
+    /// The two endpoints while the circuit is active. `ways` holds the packets in flight to each.
     ends: Option<[End; 2]>,
     ways: [VecDeque<Packet>; 2],
-    /// What clients have written that the hub has not heard, as in their sockets; and what it has told them.
+    /// Simulated socket buffers: messages that the hub has not read yet and, in `inbox`, its messages to each
+    /// client.
     outbox: VecDeque<Vec<u8>>,
     inbox: [VecDeque<Vec<u8>>; 2],
-    /// Who polls his connection and sleeps, and whom the hub's kernel tells once when there is something.
+    /// Whether each client is asleep in `poll` and, in `is_watched`, whether its hub socket has a one-shot
+    /// wakeup armed.
     sleeps: [bool; 2],
     is_watched: [bool; 2],
     is_sending: bool,
     holds: Option<u64>,
-    /// The back has the next message that the hub gives it.
+    /// Whether the server already read the hub's next message through the circuit.
     has_next: bool,
-    /// Nothing more is written.
+    /// Whether the simulation is draining and sends no new messages.
     is_ending: bool,
     written: u64,
     received: Vec<u64>,
     answered: u64,
-    /// What the server has read and not answered.
+    /// The call that the server has read but not answered.
     serving: Option<u64>,
     lent: u32,
     settled: u32,
@@ -102,7 +106,7 @@ impl World {
         }
     }
 
-    /// Something comes by a socket.
+    /// Delivers a message to a client's hub socket.
     fn arrive(&mut self, end: usize, body: Vec<u8>) {
         self.inbox[end].push_back(body);
         if std::mem::take(&mut self.is_watched[end]) {
@@ -110,7 +114,7 @@ impl World {
         }
     }
 
-    /// Polls a connection; it sleeps if there is nothing.
+    /// Polls a client's connection, putting the client to sleep if nothing is readable.
     fn poll(&mut self, end: usize) {
         let is_ready = match &self.ends {
             Some(ends) => ends[end].has_next(),
@@ -120,14 +124,14 @@ impl World {
         self.is_watched[end] |= !is_ready && self.ends.is_none();
     }
 
-    /// An end may have something new.
+    /// Wakes a client if its endpoint has a newly readable message.
     fn wake(&mut self, end: usize) {
         if self.ends.as_mut().is_some_and(|ends| ends[end].take_news()) {
             self.sleeps[end] = false;
         }
     }
 
-    /// The hub hears what is in the sockets.
+    /// Feeds the contents of the clients' sockets to the hub.
     fn hear(&mut self) {
         while !self.is_sending
             && let Some(body) = self.outbox.pop_front()
@@ -155,7 +159,7 @@ impl World {
         }
     }
 
-    /// Both are given back; of what is on its way, nothing arrives.
+    /// Returns both endpoints to the hub, dropping all packets in flight.
     fn settle(&mut self) {
         let Some(mut ends) = self.ends.take() else {
             return;
@@ -213,7 +217,7 @@ impl World {
         self.now += 1;
         match self.random.below(12) {
             0 => self.lend(),
-            // In the end it is not what wakes them.
+            // Do not close the circuit while draining, since that would mask a lost wakeup.
             1 if !self.is_ending && self.random.one_in(8) => self.settle(),
             2..5 => self.hear(),
             // A caller may write several calls before it reads an answer.
@@ -227,7 +231,7 @@ impl World {
                     self.serving = self.is_call.then_some(number);
                 }
             }
-            // It looks for the next call before it answers this one.
+            // The server polls for the next call before answering the current one.
             7 if self.random.one_in(2) => self.poll(1),
             9 => {
                 if let Some(number) = self.serving.take() {
@@ -251,12 +255,13 @@ impl World {
     }
 }
 
-/// How often they were lent, and how often something was left when they were given back.
+/// Runs one simulation and returns how many circuits were opened and how many closed with outstanding
+/// messages.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut world = World::new(seed);
     (0..steps).for_each(|_| world.step());
     world.is_ending = true;
-    // Enough for everything to arrive.
+    // Run long enough for all messages to arrive.
     (0..20 * steps).for_each(|_| world.step());
     if world.is_call {
         assert_eq!(world.answered, world.written);
@@ -270,7 +275,7 @@ fn messages_arrive_once_whichever_way_they_take() {
     run_all(100, 2000, run);
 }
 
-/// A million steps.
+/// Runs the circuit simulation for a million steps.
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_once_whichever_way_they_take_for_long() {
@@ -281,7 +286,7 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// Of one end nothing is known any more.
+/// Outstanding messages are recovered from the surviving endpoint when the other is lost.
 #[test]
 fn what_a_lost_end_had_is_not_lost() {
     let (mut sender, mut receiver) = (End::new(Role::Sender), End::new(Role::Receiver));
@@ -292,7 +297,7 @@ fn what_a_lost_end_had_is_not_lost() {
     assert_eq!(receiver.read().unwrap(), b"a");
     let (front, back) = (sender.give_back(), receiver.give_back());
     assert_eq!(settle(false, None, Some(&back)).written, bytes(&["b", "c"]));
-    // Its receiver counts as one that has ended before it had done with anything.
+    // A lost receiver is treated as having exited before completing any message.
     assert_eq!(settle(false, Some(&front), None).written, bytes(&["a", "b", "c"]));
 
     let (mut caller, mut server) = (End::new(Role::Caller), End::new(Role::Server));
@@ -312,7 +317,7 @@ fn what_a_lost_end_had_is_not_lost() {
     assert_eq!((settled.written, settled.in_hand), (bytes(&["b"]), false));
 }
 
-/// Its answer must not go to whoever calls next.
+/// The reply to a lost caller must not be delivered to the next caller.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (End::new(Role::Caller), End::new(Role::Server));
@@ -349,7 +354,8 @@ fn an_end_believes_nothing_that_cannot_be() {
     assert!(End::new(Role::Sender).hear(packet(1, 0)).is_err());
 }
 
-/// Who polls a connection is woken by a message, and a server by its own answer if the next call has come before.
+/// A polling client is woken by a new message, and a server by its own reply if the next call is already
+/// queued.
 #[test]
 fn an_end_says_when_there_is_something_new() {
     let (mut caller, mut server) = (End::new(Role::Caller), End::new(Role::Server));

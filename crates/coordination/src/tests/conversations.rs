@@ -1,9 +1,9 @@
-//! What clients hear from the hub, request by request.
+//! Tests of the hub's replies to scripted requests.
 
 use crate::hub::{Hub, Now};
 use crate::{Connection, Time};
 
-/// A hub with some clients, at a time that goes on only when it is told to.
+/// A test fixture: a hub with several clients and a manually advanced clock.
 struct Room {
     hub: Hub,
     time: Time,
@@ -31,7 +31,7 @@ impl Room {
         }
     }
 
-    /// What everybody hears then, without logical times.
+    /// Drains and formats the hub's output to all clients, omitting logical timestamps.
     fn heard(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.hub.poll())
             .map(|output| {
@@ -141,7 +141,7 @@ fn a_holder_that_is_cut_off_keeps_its_lock_for_its_lease() {
     room.hub.reached(room.now(), Connection(1));
     assert_eq!(room.waits(100.0), NOBODY);
     room.hub.cut_off(room.now(), Connection(1));
-    // The second cannot be reached either, and is passed over.
+    // Client 2 is also unreachable and is skipped.
     assert_eq!(room.waits(5.0), ["1: lost token=1", "3: granted token=2"]);
     room.hub.reached(room.now(), Connection(2));
     assert_eq!(room.leaves(3), ["2: granted token=3"]);
@@ -205,7 +205,7 @@ fn a_caller_hears_of_its_receivers_end() {
     assert_eq!(room.says(1, "call m wait=1\n"), NOBODY);
     assert_eq!(room.waits(1.0), ["1: timeout"]);
     assert_eq!(room.says(3, "receive m wait=0"), ["3: nothing"]);
-    // One that is cut off counts as ended after a while, and its message goes to another one.
+    // An unreachable receiver's message is redelivered once its lease expires.
     assert_eq!(room.says(3, "receive m"), NOBODY);
     assert_eq!(
         room.says(1, "send m\nx"),

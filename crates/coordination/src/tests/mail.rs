@@ -1,6 +1,7 @@
-//! Mail and names over a network that fails in every way.
+//! Simulates mailboxes and the service registry over a faulty network.
 //!
-//! No acknowledged message is lost, those of a sender come in order, and none comes twice without saying so. Whoever watches a name knows in the end which services there are.
+//! No acknowledged message may be lost, each sender's messages must arrive in order, and every duplicate must
+//! be flagged. A watcher must eventually know the exact set of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::hub::{Hub, Now};
 use crate::protocol::Line;
 use crate::{Connection, Time};
 
-/// What a client does, for as long as it is connected.
+/// The behaviour of a simulated client while it is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     Sender,
@@ -32,23 +33,24 @@ const CLIENTS: [Role; 9] = [
     Role::Watcher,
 ];
 
-/// How long nothing fails at the end, until everybody has heard of everything.
+/// Length of the final fault-free phase, in which all clients catch up.
 const PEACE: Duration = Duration::from_secs(120);
 
-/// Messages that every run is to have kept. A seed may cut both senders off for most of the time: they send the rest in peace.
+/// Minimum number of messages stored in each run. Some seeds partition both senders most of the time, so they
+/// send the rest in the fault-free phase.
 const KEPT_MIN: usize = 21;
 
 #[derive(Debug, Default)]
 struct Client {
     connection: Option<u64>,
     due: Time,
-    /// The message that it has, and has to acknowledge.
+    /// The received message that the client has yet to acknowledge.
     held: Option<u64>,
-    /// Of each connection of a sender, what came last by this one.
+    /// The last sequence number that this client received from each sender connection.
     last: BTreeMap<u64, u64>,
-    /// It waits for an answer.
+    /// Whether the client is waiting for a reply.
     waits: bool,
-    /// Services, as a watcher knows them; its own, as a service does.
+    /// Service ids: those known to a watcher, or a service's own.
     services: BTreeSet<String>,
 }
 
@@ -58,7 +60,7 @@ struct World {
     hub: Hub,
     clients: Vec<Client>,
     owners: BTreeMap<u64, usize>,
-    /// Messages that were sent; those that senders know to be kept, and those that receivers have had.
+    /// Number of messages sent. `kept` holds those acknowledged as stored, and `received` those delivered.
     sent: u64,
     kept: BTreeSet<u64>,
     received: BTreeSet<u64>,
@@ -160,7 +162,7 @@ impl World {
             };
         };
         if !self.is_peaceful && self.random.one_in(30) {
-            // It is killed.
+            // The client crashes.
             self.network.close(connection, 0);
             self.clients[index].connection = None;
         } else if !self.clients[index].waits {
@@ -180,7 +182,7 @@ impl World {
         }
     }
 
-    /// A client hears something.
+    /// Handles a network event at a client.
     fn hear(&mut self, connection: u64, event: Event) {
         let index = self.owners[&connection];
         let client = &mut self.clients[index];
@@ -229,7 +231,7 @@ impl World {
     }
 }
 
-/// Messages that came again, and connections that were lost.
+/// Runs one simulation and returns the numbers of redelivered messages and lost connections.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut world = World::new(seed);
     for _ in 0..steps {
@@ -260,7 +262,7 @@ fn mail_and_names_outlast_a_bad_network() {
     run_all(10, 4000, run);
 }
 
-/// A million steps.
+/// Runs the mailbox and registry simulation for a million steps.
 #[test]
 #[ignore = "long run"]
 fn mail_and_names_outlast_a_bad_network_for_long() {

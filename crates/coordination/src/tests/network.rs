@@ -1,7 +1,8 @@
-//! A network that loses, doubles and reorders datagrams, cuts machines off from each other, and the reliable connections over it.
+//! A simulated network with packet loss, duplication, reordering and partitions, and reliable connections on
+//! top of it.
 //!
-//! A connection is what TCP and the pings of `afield_link::packets` make of such a network: messages come in order or not at all, and each end notices after some silence of its own that
-//! the other cannot be reached.
+//! A connection models TCP plus the pings of `afield_link::packets`: messages arrive in order or not at all,
+//! and each end detects an unreachable peer with its own timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,62 +10,64 @@ use std::time::Duration;
 use super::simulation::Random;
 use crate::Time;
 
-/// Time between two datagrams of an end that has nothing new to say.
+/// Interval between keepalive datagrams on an idle connection.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The end of a client gives up after so long a silence, and that of an authority later: see `HOLDER_SILENCE_MAX` and `AUTHORITY_SILENCE_MAX`.
+/// Inactivity timeouts of the client end and of the server end, which waits longer. See `HOLDER_SILENCE_MAX`
+/// and `AUTHORITY_SILENCE_MAX`.
 const SILENCE_MAX: [Duration; 2] = [Duration::from_secs(4), Duration::from_secs(12)];
 
-/// An end of a connection: 0 is the client's, 1 the authority's.
+/// Index of a connection's end: 0 for the client, 1 for the server.
 pub type End = usize;
 
-/// What has become of an end.
+/// The lifecycle state of one end of a connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum State {
     #[default]
     Open,
-    /// It has given up, and does not say so yet: somebody may still do something under a lock.
+    /// The end has timed out but does not announce it yet, because a process may still be working under a
+    /// lock.
     Quiet,
-    /// It is over, and says so until the other end is over, too.
+    /// The end is closed, and keeps announcing that until its peer has closed too.
     Closed,
 }
 
-/// What one end has said and heard.
+/// The send and receive state of one end of a connection.
 #[derive(Debug, Default)]
 struct Side {
     state: State,
-    /// What the other end has not acknowledged, by number.
+    /// Unacknowledged outgoing messages, by sequence number.
     sent: BTreeMap<u64, String>,
     next: u64,
-    /// How much of the other end has come.
+    /// Number of messages received from the peer.
     taken: u64,
     heard: Time,
     due: Time,
 }
 
-/// Something that happens at an end.
+/// An event at one end of a connection.
 #[derive(Debug)]
 pub enum Event {
-    /// A message has come.
+    /// A message arrived.
     Message(String),
-    /// The connection is over.
+    /// The connection closed or timed out.
     Ended,
 }
 
-/// A datagram: everything that is not acknowledged yet, and how much has come of the other end.
+/// A datagram, which carries all unacknowledged messages and a cumulative acknowledgement.
 #[derive(Debug, Clone)]
 struct Datagram {
     messages: BTreeMap<u64, String>,
     taken: u64,
-    /// The sender has given up.
+    /// Whether the sender has closed the connection.
     is_last: bool,
 }
 
-/// Machines and connections between them.
+/// The simulated network and its connections.
 #[derive(Debug)]
 pub struct Network {
     random: Random,
-    /// One in so many datagrams is lost, and another one doubled; 0: none.
+    /// One in this many datagrams is lost, and about as many are duplicated. Zero disables both.
     losses: u64,
     pub now: Time,
     connections: BTreeMap<u64, ((usize, usize), [Side; 2])>,
@@ -88,7 +91,7 @@ impl Network {
         }
     }
 
-    /// Whether a client and an authority cannot reach each other from now on.
+    /// Breaks or restores the path between a client and a server.
     pub fn set_cut(&mut self, client: usize, authority: usize, is_cut: bool) {
         match is_cut {
             true => self.cut.insert((client, authority)),
@@ -96,13 +99,13 @@ impl Network {
         };
     }
 
-    /// No way is cut, and no datagram is lost from now on.
+    /// Ends all partitions and packet loss.
     pub fn heal(&mut self) {
         self.cut.clear();
         self.losses = 0;
     }
 
-    /// Connects, if that is possible.
+    /// Opens a connection, or returns `None` if the path is broken.
     pub fn connect(&mut self, client: usize, authority: usize) -> Option<u64> {
         if self.cut.contains(&(client, authority)) {
             return None;
@@ -119,7 +122,7 @@ impl Network {
         Some(number)
     }
 
-    /// An end says something.
+    /// Sends a message from one end of a connection.
     pub fn send(&mut self, connection: u64, end: End, message: String) {
         if let Some((_, sides)) = self.connections.get_mut(&connection) {
             let side = &mut sides[end];
@@ -129,7 +132,7 @@ impl Network {
         }
     }
 
-    /// An end is over; the other one may hear of that, or not.
+    /// Closes one end of a connection. The notice to the peer may be lost.
     pub fn close(&mut self, connection: u64, end: End) {
         if let Some((_, sides)) = self.connections.get_mut(&connection) {
             sides[end].state = State::Closed;
@@ -146,7 +149,7 @@ impl Network {
         }
     }
 
-    /// Sends a datagram, which may be lost, doubled, or overtaken.
+    /// Sends a datagram, which may be lost, duplicated or reordered.
     fn speak(&mut self, connection: u64, end: End) {
         let Some((way, sides)) = self.connections.get_mut(&connection) else {
             return;
@@ -174,7 +177,7 @@ impl Network {
         }
     }
 
-    /// When something happens next.
+    /// Returns the time of the next network event.
     pub fn next_time(&self) -> Option<Time> {
         let flying = self.flying.keys().next().map(|(time, _)| *time);
         let of_side = |(end, side): (End, &Side)| match side.state {
@@ -189,7 +192,8 @@ impl Network {
         flying.into_iter().chain(sides.filter_map(of_side)).min()
     }
 
-    /// Goes on to a time, which is not after [the next](Self::next_time), and gives what happens then.
+    /// Advances to `now`, which must not be after [the next event](Self::next_time), and returns the
+    /// resulting events.
     pub fn advance(&mut self, now: Time) -> Vec<(u64, End, Event)> {
         self.now = now;
         let mut events = Vec::new();
@@ -224,7 +228,7 @@ impl Network {
         let Some((way, sides)) = self.connections.get_mut(&connection) else {
             return;
         };
-        // What is under way is lost with the connection between the machines.
+        // A partition also drops the datagrams already in flight.
         if self.cut.contains(way) || sides[end].state == State::Closed {
             return;
         }

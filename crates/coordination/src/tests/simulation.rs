@@ -1,8 +1,10 @@
-//! Clients that are cut off, crash and write late, against one hub, a million steps at a time.
+//! Randomized simulation of one hub whose clients are partitioned, crash and write late, for up to a million
+//! steps.
 //!
-//! Clients take a lock, exclusive or shared, and use a register that checks fencing numbers; everything they do there has to be linearizable. Others send numbered
-//! messages and receive them, and end in between. Every run follows from its seed: `AFIELD_SIMULATION_SEED` replays one, and `AFIELD_SIMULATION_RUNS` says
-//! how many there are.
+//! Clients take an exclusive or shared lock and access a register that checks fencing tokens; the history
+//! must be linearizable. They also send and receive numbered messages, and may crash in between. Each run is
+//! determined by its seed: `AFIELD_SIMULATION_SEED` replays one, and `AFIELD_SIMULATION_RUNS` sets the number
+//! of runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::hub::{Hub, Now};
 use crate::protocol::Line;
 use crate::{Connection, Time};
 
-/// A random sequence (xorshift).
+/// An xorshift pseudo-random number generator.
 #[derive(Debug)]
 pub struct Random(u64);
 
@@ -34,14 +36,14 @@ impl Random {
     }
 }
 
-/// What was done to the register under the lock.
+/// An operation performed on the register under the lock.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Use {
-    /// It had this value.
+    /// A read that returned this value.
     Read(u64),
-    /// It was read, and written with one more than this.
+    /// An increment from this previous value.
     Increment(u64),
-    /// The register refused, or its client has ended: nothing has changed.
+    /// An operation without effect, because the register rejected it or the client exited.
     Nothing,
 }
 
@@ -64,22 +66,23 @@ impl Specification for Counter {
     }
 }
 
-/// What the lock protects. It knows nothing of the hub.
+/// The resource that the lock protects. It is independent of the hub.
 #[derive(Default)]
 pub struct Register {
     pub value: u64,
-    /// The highest fencing number of a writer.
+    /// The highest fencing token seen from any writer.
     pub writer: u64,
 }
 
-/// What a client does with its lock.
+/// A simulated client's progress in using the lock.
 #[derive(Debug, Clone, Copy)]
 enum State {
     Idle,
     Waits,
-    /// It holds the lock under this number, and has not read yet.
+    /// The client holds the lock with this fencing token and has not read the register yet.
     Holds(u64),
-    /// It has read this value and will write, unless it has lost the lock in the meantime without having heard of it.
+    /// The client has a fencing token and the value that it read. It writes next, which may be rejected if it
+    /// has unknowingly lost the lock.
     HasRead(u64, u64),
 }
 
@@ -88,9 +91,9 @@ struct Client {
     state: State,
     shares: bool,
     is_cut_off: bool,
-    /// What the hub has said, which it has not heard.
+    /// Messages from the hub that the client has not read yet.
     inbox: VecDeque<String>,
-    /// Of its use of the register: where the history has its call.
+    /// Index in the history of the client's current register operation.
     call: Option<usize>,
 }
 
@@ -102,9 +105,9 @@ struct World {
     clients: Vec<Client>,
     register: Register,
     history: Vec<(usize, Action<Use>)>,
-    /// By number: sender and its count.
+    /// Maps each message number to its sender and per-sender sequence number.
     sent: HashMap<u64, (u64, u64)>,
-    /// The last count that was received first, for each sender.
+    /// The last sequence number delivered from each sender, not counting redeliveries.
     received: BTreeMap<u64, u64>,
     seen: BTreeSet<u64>,
     writers: BTreeSet<u64>,
@@ -163,7 +166,7 @@ impl World {
         self.hub.message(now, connection, line, body.to_vec());
     }
 
-    /// Puts what the hub says into the inboxes; it arrives when its client looks.
+    /// Moves the hub's output into the clients' inboxes, which they read on their next action.
     fn deliver(&mut self) {
         while let Some(output) = self.hub.poll() {
             let line = Line::new(&output.line);
@@ -177,7 +180,8 @@ impl World {
         }
     }
 
-    /// Messages of a sender come in order when they come first, and only those of a receiver that has ended come again.
+    /// Checks that first deliveries are in per-sender order and that exactly the redeliveries are flagged
+    /// `again`.
     fn check_message(&mut self, number: u64, again: bool) {
         assert_eq!(!self.seen.insert(number), again, "message {number}");
         let (sender, count) = self.sent[&number];
@@ -187,7 +191,7 @@ impl World {
         }
     }
 
-    /// The history goes on with the end of a client's use.
+    /// Records the result of a client's register operation in the history.
     fn finish(&mut self, index: usize, result: Use) {
         if let Some(call) = self.clients[index].call.take() {
             let process = self.history[call].0;
@@ -227,7 +231,8 @@ impl World {
         self.clients[index] = self.connect();
     }
 
-    /// A client goes on. One that is cut off still reaches the register, as a write that was under way does.
+    /// Performs a client's next action. A partitioned client can still reach the register, which models an
+    /// in-flight write.
     fn act(&mut self, index: usize) {
         let client = &mut self.clients[index];
         if !client.is_cut_off {
@@ -255,7 +260,8 @@ impl World {
                 self.clients[index].shares = shares;
                 self.clients[index].state = State::Waits;
                 self.clients[index].call = Some(self.history.len());
-                // A client that ends may come back before what it did is over: each use is a process of its own.
+                // Model each operation as a separate process, since a crashed client may return before its
+                // last operation completes.
                 self.history
                     .push((self.history.len(), Action::Call(Use::Nothing)));
                 let mode = if shares { "shared" } else { "" };
@@ -310,7 +316,7 @@ impl World {
     }
 }
 
-/// Steps, refused writers, and locks that were lost.
+/// Runs one simulation and returns the numbers of rejected writers and lost locks.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut world = World::new(seed);
     for _ in 0..steps {
@@ -329,7 +335,7 @@ fn run(seed: u64, steps: u64) -> (u32, u32) {
     (world.refused, world.lost)
 }
 
-/// Runs with many seeds, or with the one that is asked for.
+/// Runs a simulation with many seeds, or with the one in `AFIELD_SIMULATION_SEED`.
 pub fn run_all(runs: u64, steps: u64, run: impl Fn(u64, u64) -> (u32, u32) + std::panic::RefUnwindSafe) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let seeds = match number("AFIELD_SIMULATION_SEED") {
@@ -344,7 +350,7 @@ pub fn run_all(runs: u64, steps: u64, run: impl Fn(u64, u64) -> (u32, u32) + std
         refused += more_refused;
         lost += more_lost;
     }
-    // What is to be shown has happened.
+    // Check that the runs actually exercised the failure cases.
     assert!(
         seeds.count() == 1 || refused > 0 && lost > 0,
         "{refused} refused, {lost} lost"
@@ -356,7 +362,7 @@ fn what_a_lock_protects_is_linearizable() {
     run_all(100, 400, run);
 }
 
-/// A million steps.
+/// Runs the single-hub simulation for a million steps.
 #[test]
 #[ignore = "long run"]
 fn what_a_lock_protects_is_linearizable_for_long() {
