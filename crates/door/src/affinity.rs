@@ -1,4 +1,4 @@
-//! `sched_setaffinity`: guests compute on the CPUs that the node lends to their home.
+//! `sched_setaffinity`: confines guests to the CPUs that the node allots to their home.
 
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -8,7 +8,8 @@ use crate::sys::seccomp::Answer;
 use crate::sys::{errno, memory};
 
 impl Door {
-    /// `sched_setaffinity`: as the kernel does it in a cpuset, where what is asked for beyond the set is left out.
+    /// Handles `sched_setaffinity` as the kernel does in a cpuset: requested CPUs outside the allowed set are
+    /// ignored.
     pub(super) fn set_affinity(&self, tid: i32, arguments: [u64; 6]) -> Result<Verdict, i32> {
         if !self.doors.has_cpu_limit {
             return Ok(Verdict::Answer(Answer::Continue));
@@ -21,7 +22,7 @@ impl Door {
         let mut bytes = [0; CpuSet::MAX_CPU / 8];
         let length = (length as u32 as usize).min(bytes.len());
         memory::read(tid, mask, &mut bytes[..length]).map_err(|error| errno(&error))?;
-        // The session itself computes only there.
+        // The session's own affinity mask is the allowed set.
         let lent = sched_getaffinity(None).map_err(|errno| errno.raw_os_error())?;
         let mut set = CpuSet::new();
         for cpu in (0..CpuSet::MAX_CPU).filter(|cpu| lent.is_set(*cpu)) {

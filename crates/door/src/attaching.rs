@@ -1,5 +1,6 @@
-//! `ptrace` by guests, as leak checks use it: attaching to threads of their own program, which the tracer does for them
-//! ([`Tracer::attach`](crate::trace::Tracer::attach)). For every other use, tracer and tracee go home.
+//! `ptrace` calls made by guests. Leak checkers attach to threads of their own program, which the tracer
+//! emulates ([`Tracer::attach`](crate::trace::Tracer::attach)). For any other use, the tracing process and
+//! its tracee migrate home.
 
 use std::sync::Arc;
 
@@ -13,12 +14,13 @@ use crate::sys::seccomp::{Answer, Notification};
 use crate::sys::{compare, errno, memory};
 use crate::trace::{Order, Task, Waiter};
 
-/// Sets of registers.
+/// Register set numbers for `PTRACE_GETREGSET` (`NT_PRSTATUS`, `NT_PRFPREG`).
 const GENERAL: u64 = 1;
 const FLOATING_POINT: u64 = 2;
 
 impl Door {
-    /// A request to trace. It touches the memory of two guests.
+    /// Handles a `ptrace` request. It runs on the memory thread because it accesses the memory of caller and
+    /// target.
     pub(super) fn trace(
         &self,
         notification: &Notification,
@@ -28,7 +30,7 @@ impl Door {
         if arguments[0] as libc::c_uint == libc::PTRACE_ATTACH {
             let is_own = match self.doors.mount.guests.find_inner(arguments[1] as u32) {
                 Some((target, _)) => compare::same_memory(caller.0, target),
-                // It may be a process at home, or have gone there for this.
+                // The target may be a process at home, or may have migrated there to be traced.
                 None => self.uses_parents_memory(caller),
             };
             if !is_own {
@@ -45,7 +47,8 @@ impl Door {
         Ok(Verdict::Later)
     }
 
-    /// A request to trace that only home's kernel can have, with all who are concerned.
+    /// Handles a `ptrace` request that only home's kernel can execute, by migrating the processes involved
+    /// home.
     pub(super) fn trace_at_home(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let pid = call.pid;
         let is_to_be_traced = call.arguments[0] as libc::c_uint == libc::PTRACE_TRACEME;
@@ -58,7 +61,8 @@ impl Door {
                 .lock()
                 .process(pid)
                 .and_then(|process| process.other_maker);
-            // The kernel looks at no other argument. Home's does not know which thread it was.
+            // `PTRACE_TRACEME` ignores this argument. Use it to pass the parent thread that created the
+            // caller, which home's kernel does not know.
             arguments[1] = maker.and_then(read_inner).unwrap_or(0).into();
         }
         if !self.uses_parents_memory(call.who()) {
@@ -68,7 +72,7 @@ impl Door {
             self.report(pid, call.number, libc::EPERM);
             return Err(libc::EPERM);
         }
-        // With that its parent's wait is over, as if it had executed a program.
+        // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
         self.doors.mount.guests.lock().set_takes_copy(pid, true);
         let then = |doors: &Arc<Doors>, call: Call, reply: Reply| {
             if reply.result != -i64::from(libc::EINTR) {
@@ -80,14 +84,15 @@ impl Door {
         self.go_home(call.notification, call.who(), arguments, then)
     }
 
-    /// Whether a guest has its parent's memory (`vfork`), which waits for it.
+    /// Returns whether a guest shares its parent's address space, as after `vfork`.
     fn uses_parents_memory(&self, (tid, pid): (i32, u32)) -> bool {
         let parent = self.doors.families.lock().parent_of(pid);
         let parent = parent.and_then(|parent| self.doors.mount.guests.leader_of(parent));
         parent.is_some_and(|parent| compare::same_memory(tid, parent))
     }
 
-    /// `wait4` for a thread that the caller has attached to; `None` if it is another.
+    /// Handles `wait4` for a thread that the caller has attached to with `ptrace`. Returns `None` for any
+    /// other target.
     pub(super) fn wait_for_attached(&self, call: &Notified) -> Option<Verdict> {
         let (tid, pid) = call.who();
         let [which, place, options, ..] = call.arguments;
@@ -129,7 +134,7 @@ fn request(doors: &Arc<Doors>, (tid, pid): (i32, u32), arguments: [u64; 6]) -> R
             .tracer
             .run(move |tracer| tracer.attach(pid, target))
             .unwrap_or(Err(libc::ESRCH)),
-        // What it would go on with is a signal.
+        // A nonzero `data` is a signal to deliver on detach, which is not supported.
         libc::PTRACE_DETACH if data == 0 => doors
             .tracer
             .run(move |tracer| tracer.detach(pid, target))
@@ -154,7 +159,7 @@ fn request(doors: &Arc<Doors>, (tid, pid): (i32, u32), arguments: [u64; 6]) -> R
         libc::PTRACE_GETFPREGS => put(data, &registers(FLOATING_POINT)?),
         libc::PTRACE_GETREGSET => {
             let registers = registers(address)?;
-            // A `struct iovec`, whose length becomes that of what it gets.
+            // `data` points to a `struct iovec`, whose length is updated to the number of bytes written.
             let mut room = [0; 16];
             memory::read(tid, data, &mut room).map_err(|error| errno(&error))?;
             let word = |at: usize| {

@@ -1,4 +1,4 @@
-//! Home's answers to forwarded calls.
+//! Delivers home's replies to forwarded system calls.
 
 use std::sync::Arc;
 
@@ -17,11 +17,12 @@ use crate::trace::Order;
 use crate::{Doors, MemoryTask};
 
 const ERESTARTSYS: i64 = 512;
-/// The kernel makes the call again, whatever handler has run.
+/// Kernel-internal errno that restarts a system call regardless of which signal handler ran.
 pub(crate) const ERESTARTNOINTR: i64 = 513;
 const ERESTARTNOHAND: i64 = 514;
 
-/// A forwarded call has been executed at home. What is left to do if it touches guest memory, which no reader of the link may do in its turn.
+/// Handles home's reply to a forwarded call. Work that accesses guest memory is returned as a task, because
+/// the link reader must not do it.
 pub fn reply(doors: &Doors, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
     let (head, data) = wire::split::<CallReply>(&payload, "call reply")?;
     let (result, data) = (head.result.get(), data.to_vec());
@@ -30,7 +31,7 @@ pub fn reply(doors: &Doors, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTa
     };
     doors.mount.facts.replied(call.pid, call.concern, result, &data);
     if let Some(handle) = call.object {
-        // Connecting and the like change what the object is ready for.
+        // Calls such as `connect` change the object's readiness.
         doors.mount.files.handles.learn(handle, call.pid, None);
     }
     let reply = Reply {
@@ -42,7 +43,7 @@ pub fn reply(doors: &Doors, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTa
     finish(doors, call, reply)
 }
 
-/// An operation on a home object that a notified call asked for has been executed.
+/// Handles home's reply to a home-object operation issued for an intercepted call.
 pub fn handle_reply(doors: &Doors, id: u64, mut payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
     let (head, _) = wire::split::<HandleReply>(&payload, "handle reply")?;
     let head = *head;
@@ -64,7 +65,7 @@ pub fn handle_reply(doors: &Doors, id: u64, mut payload: Vec<u8>) -> Result<Opti
     finish(doors, call, reply)
 }
 
-/// Gives a guest the reply to a call.
+/// Delivers a reply to the calling guest, or returns a task that does so if guest memory must be accessed.
 pub(super) fn finish(
     doors: &Doors,
     mut call: Call,
@@ -81,7 +82,7 @@ pub(super) fn finish(
         && length == INFO_BYTES
     {
         return Ok(Some(Box::new(move |doors| {
-            // The kernel fills these fields whether there is something to say or not.
+            // The kernel writes these `siginfo_t` fields even when there is no child to report.
             let cleared = memory::write(call.tid, place, &[0; 12])
                 .and_then(|()| memory::write(call.tid, place + 16, &[0; 12]));
             if let Err(error) = cleared {
@@ -96,11 +97,11 @@ pub(super) fn finish(
         return Ok(None);
     }
     if matches!(call.number, nr::READLINK | nr::READLINKAT) {
-        // A name of any length, cut to the room there is.
+        // The link target may have any length; truncate it to the buffer.
         call.outputs[0].1 = call.outputs[0].1.min(reply.data.len());
         reply.result = call.outputs[0].1 as i64;
     } else if matches!(call.number, nr::GETCWD | nr::GETXATTR | nr::LGETXATTR) {
-        // The kernel writes no more than there is.
+        // The kernel writes only the actual value, not the whole buffer.
         call.outputs[0].1 = call.outputs[0].1.min(reply.data.len()).min(reply.result as usize);
     } else if reply.data.len() != call.outputs.iter().map(|(_, length)| length).sum::<usize>() {
         return Err(WireError::Malformed("call reply").into());
@@ -116,7 +117,7 @@ pub(super) fn finish(
     })))
 }
 
-/// Writes what a call has brought to the guest's memory: no more than it asked for.
+/// Copies a call's output data to guest memory, never exceeding the guest's buffer lengths.
 pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
     let mut starts = Vec::with_capacity(call.outputs.len());
     let mut start = 0;
@@ -147,12 +148,12 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
     outcome
 }
 
-/// Home knows what its children have used; what the process itself has used is known here.
+/// Fills in the caller's own CPU times in a `times` result. Home knows only the times of its children.
 fn add_own_times(call: &Call, times: &mut [u8]) {
     let Ok(text) = afield_link::machine::read_proc(format!("/proc/{}/stat", call.tid)) else {
         return;
     };
-    // The command's name is in parentheses and may hold anything.
+    // The command name is in parentheses and may contain any character.
     let Some((_, fields)) = text.rsplit_once(')') else {
         return;
     };
@@ -166,12 +167,12 @@ fn add_own_times(call: &Call, times: &mut [u8]) {
     }
 }
 
-/// Whether a thread has a signal by which a call of its is interrupted.
+/// Returns whether a thread has a pending signal that would interrupt a system call.
 fn is_signalled(tid: i32) -> bool {
     State::of(tid).is_ok_and(|state| state.interrupting(state.pending) != 0)
 }
 
-/// Answers the notification.
+/// Completes a call by answering its seccomp notification with the reply's result.
 pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
     let result = reply.result;
     let is_attached = match doors.mount.guests.lock().thread_mut(call.tid) {
@@ -195,7 +196,7 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
     handles::raise_signals(&doors.mount, (call.pid, call.tid), reply.notes);
     if result == -i64::from(libc::EINTR) && call.cancelled {
         let error = match call.restart {
-            // It is interrupted to be moved or looked at, of which it is not to notice anything.
+            // An interruption for migration or `ptrace` inspection must be invisible to the guest.
             _ if (is_attached || doors.mount.guests.is_departing(call.pid)) && !is_signalled(call.tid) => {
                 -ERESTARTNOINTR
             }
@@ -213,7 +214,7 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
         });
         return;
     }
-    // A home must not make the guest's kernel see anything but results and errnos.
+    // Home must not be able to inject kernel-internal error codes such as `ERESTARTSYS`.
     let result = if (-4095..0).contains(&result) && result <= -512 {
         -i64::from(libc::EIO)
     } else {

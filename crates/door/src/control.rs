@@ -1,4 +1,4 @@
-//! `fcntl`, `ioctl`, `dup` and `lseek` where they concern what home has.
+//! `fcntl`, `ioctl`, `dup` and `lseek` on objects that live at home.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use crate::fs::{HANDLE, SPECIAL};
 use crate::sys::seccomp::{Answer, Notification};
 use crate::sys::{errno, memory};
 
-/// Lists the network's interfaces.
+/// The `ioctl` that lists network interfaces.
 pub(super) const SIOCGIFCONF: u32 = 0x8912;
 
-/// Longest such list.
+/// Maximum size of a `SIOCGIFCONF` result.
 const INTERFACES_BYTES_MAX: usize = 64 << 10;
 
 impl Door {
-    /// An `ioctl` on a home object that the file door cannot have.
+    /// Handles an `ioctl` on a home object that cannot go through FUSE.
     pub(crate) fn control(
         &mut self,
         notification: &Notification,
@@ -35,13 +35,13 @@ impl Door {
         let command = arguments[1] & 0xffff_ffff;
         let argument = arguments[2];
         let (op, what, answer) = match command {
-            // The file's flags, at home and here.
+            // These change the file status flags, both at home and on the node.
             libc::FIONBIO | libc::FIOASYNC => {
                 let mut on = [0; 4];
                 memory::read(tid, argument, &mut on).map_err(|error| errno(&error))?;
                 let (flag, then) = match command {
                     libc::FIONBIO => (libc::O_NONBLOCK, Then::Execute),
-                    // A file system in user space has no such thing.
+                    // FUSE does not support `O_ASYNC`.
                     _ => (libc::O_ASYNC, Then::Answer),
                 };
                 let handles = &self.doors.mount.files.handles;
@@ -54,7 +54,7 @@ impl Door {
                     (then, vec![]),
                 )
             }
-            // The signal is its argument, whatever its number says.
+            // The argument is the signal itself, although the request code declares a pointer.
             libc::TIOCSIG => (
                 HandleOp::Ioctl,
                 (argument as i64, command, 0),
@@ -69,7 +69,8 @@ impl Door {
         self.operate(notification, (tid, pid), op, handle, what, answer)
     }
 
-    /// The kernel splices files by way of its cache, where what has no size is always at its end, unless they are opened with `O_DIRECT`.
+    /// Sets `O_DIRECT` on a splice source that has no size. The kernel otherwise splices through the page
+    /// cache, where such a file is always at EOF.
     pub(super) fn pass_cache_by(&self, tid: i32, pid: u32, number: u32) {
         let is_unsized = match shown(tid, number) {
             Some(Shown::Handle(handle)) => !self.doors.mount.files.handles.is_seekable(handle),
@@ -85,7 +86,7 @@ impl Door {
         }
     }
 
-    /// The process is about to have one more descriptor of the object.
+    /// Records that a process is about to duplicate a home object's descriptor.
     pub(super) fn note_duplicate(&self, tid: i32, pid: u32, number: u32) {
         if let Some(handle) = self.home_handle(tid, number)
             && let Some(process) = self.doors.mount.guests.lock().process_mut(pid)
@@ -94,7 +95,8 @@ impl Door {
         }
     }
 
-    /// `fcntl` about who gets an object's signals: the kernel that sends them is home's.
+    /// Forwards `fcntl` commands that control signal-driven I/O, such as `F_SETOWN`, because home's kernel
+    /// sends those signals.
     pub(super) fn control_owner(
         &mut self,
         notification: &Notification,
@@ -137,7 +139,7 @@ impl Door {
         later(self.doors.begin(call, false, send))
     }
 
-    /// `ioctl(SIOCGIFCONF)`: the only one for sockets whose structure has a pointer.
+    /// Handles `ioctl(SIOCGIFCONF)`, the only supported socket `ioctl` whose structure contains a pointer.
     pub(super) fn interfaces(
         &mut self,
         notification: &Notification,
@@ -147,7 +149,7 @@ impl Door {
         let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
             return Ok(Verdict::Answer(Answer::Continue));
         };
-        // `struct ifconf`: an `int` of bytes, and the address.
+        // `struct ifconf`: the buffer length as an `int`, then the buffer address.
         let place = arguments[2];
         let mut structure = [0; 16];
         memory::read(tid, place, &mut structure).map_err(|error| errno(&error))?;
@@ -187,7 +189,7 @@ impl Door {
         later(self.doors.begin(call, false, send))
     }
 
-    /// True for files that `epoll` refuses at home, but that every FUSE file system lets it have.
+    /// Returns true for files that `epoll` would reject at home but accepts on any FUSE file system.
     pub(super) fn is_plain_file(&self, tid: i32, number: u32) -> bool {
         let Some(descriptor) = look_up(tid, number) else {
             return false;
@@ -199,12 +201,13 @@ impl Door {
         self.doors.mount.files.places.is_mount(descriptor.mount)
     }
 
-    /// `lseek` on a file whose offset is shared with home.
+    /// Handles `lseek` on a file whose offset is shared with home.
     pub(super) fn seek(&mut self, notification: &Notification, tid: i32, pid: u32) -> Result<Verdict, i32> {
         let arguments = notification.arguments;
         match self.home_object(tid, arguments[0] as u32) {
             Some((handle, descriptor)) if self.doors.mount.files.handles.is_seekable(handle) => {
-                // The node's own offset stays as it is: the next read must not be taken for a move of it.
+                // The node's file offset does not change. Record it so that the next read is not mistaken for
+                // a seek.
                 self.doors
                     .mount
                     .files
@@ -225,13 +228,14 @@ impl Door {
     }
 }
 
-/// Whether a file is one that home's kernel makes up as it is read.
+/// Returns whether a descriptor refers to a synthetic file in `/proc` or `/sys`.
 fn is_made_up(tid: i32, number: u32) -> bool {
     let name = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).unwrap_or_default();
     name.starts_with("/proc") || name.starts_with("/sys")
 }
 
-/// Whether it is one of those by which the kernel tells of changes (`poll`): of mounts and the like.
+/// Returns whether a descriptor refers to a synthetic file that reports changes through `poll`, such as
+/// `/proc/mounts`.
 pub(super) fn tells_changes(tid: i32, number: u32) -> bool {
     let name = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).unwrap_or_default();
     let tells = ["mounts", "mountinfo", "mountstats", "swaps", "mdstat"];

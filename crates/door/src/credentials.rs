@@ -1,8 +1,10 @@
-//! User and group ids of processes.
+//! User and group ids of guests.
 //!
-//! Many calls set a process's ids to what they are: `make` has each of its children make two.
+//! Many calls set a process's ids to their current values; every child of `make` makes two such calls. The
+//! node executes these itself.
 //!
-//! At home each would be a round trip, and from the first on home would have to take guests for different users, for whom not all names hold.
+//! Forwarding would cost a round trip each. After the first, home would also have to treat guests as
+//! different users, who cannot share all cached path lookups.
 
 use std::fs;
 use std::sync::Arc;
@@ -17,13 +19,14 @@ use crate::forwarded::{Call, Reply, Then};
 use crate::sys::{credentials, errno, memory};
 use crate::trace::{Order, Task, Tracer};
 
-/// "Leave it", in the calls that set several ids.
+/// The id -1, which means "leave unchanged" in calls that set several ids.
 const SAME: u32 = u32::MAX;
 
 impl Door {
-    /// A call may take the right to use all System V objects from its thread, which the node's kernel has to know.
+    /// Notifies the tracer if a call may drop `CAP_IPC_OWNER`, because the node's kernel checks access to
+    /// System V IPC objects.
     pub(super) fn note_ownership(&self, call: &Notified) {
-        /// `CAP_IPC_OWNER`
+        /// The capability number of `CAP_IPC_OWNER`.
         const OWNS_IPC: u64 = 15;
         if !self.doors.mount.files.home.is_privileged() {
             return;
@@ -47,7 +50,7 @@ impl Door {
         }
     }
 
-    /// `setuid` and the like: by both kernels, unless nothing changes.
+    /// Handles the `setuid` family. Both kernels execute the call, unless it changes nothing.
     pub(super) fn change_user(&self, call: &Notified) -> Option<Verdict> {
         if changes_nothing(&self.doors, call.tid, call.number, &call.arguments) {
             return Some(EXECUTE);
@@ -58,13 +61,13 @@ impl Door {
         None
     }
 
-    /// `setfsuid` and `setfsgid`, which return the id that there was, whatever comes of them.
+    /// Handles `setfsuid` and `setfsgid`, which return the previous id whether or not they succeed.
     pub(super) fn change_file_user(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let id = file_id(call.tid, call.number).ok_or(libc::ESRCH)?;
         let then = move |doors: &Arc<Doors>, mut call: Call, mut reply: Reply| {
             match reply.result {
                 0.. => call.then = Then::Execute,
-                // A refusal is no error to the caller.
+                // The caller does not see a refusal as an error.
                 _ => reply.result = id.into(),
             }
             calls::settle(doors, call, &reply);
@@ -73,7 +76,7 @@ impl Door {
     }
 }
 
-/// Whether a call sets ids, and all are the same already. The kernel here may then have it.
+/// Returns whether a call only sets ids to their current values, so that it need not be forwarded.
 fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -> bool {
     let (kind, count) = match number {
         nr::SETUID => ("uid", 1),
@@ -84,7 +87,8 @@ fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -
         nr::SETRESGID => ("gid", 3),
         _ => return false,
     };
-    // Where the world cannot show ids, a guest of home's root has others than it seems.
+    // If the sandbox cannot map home's ids, a guest that is root at home has other ids than it appears to
+    // have.
     let home = &doors.mount.files.home;
     if home.is_privileged() && home.owners().is_some() {
         return false;
@@ -93,14 +97,16 @@ fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -
     only_id(tid, kind).is_some_and(|id| is_id(id, &wanted[..count]))
 }
 
-/// What `setfsuid` and `setfsgid` return where nothing changes: the id that there is.
+/// Returns a thread's file-system uid or gid, which is the result of a `setfsuid` or `setfsgid` that changes
+/// nothing.
 pub(super) fn file_id(tid: i32, number: u32) -> Option<u32> {
     let kind = if number == nr::SETFSUID { "uid" } else { "gid" };
     let (status, map) = read(tid, kind)?;
     inside(&map, *ids_of(&status, kind)?.last()?)
 }
 
-/// `capget` and `capset` tell who asks in a version that they do not know which one they prefer, and fail.
+/// Validates the header version of `capget` or `capset`. Like the kernel, replaces an unknown version with
+/// the preferred version and fails with `EINVAL`.
 pub(super) fn check_version(tid: i32, header: u64) -> Result<(), i32> {
     const KNOWN: [u32; 3] = [0x1998_0330, 0x2007_1026, PREFERRED];
     const PREFERRED: u32 = 0x2008_0522;
@@ -120,26 +126,27 @@ fn is_id(id: u32, wanted: &[u32]) -> bool {
     }
 }
 
-/// The user or group that a thread is, as it knows it, if it is the same in all respects.
+/// Returns a thread's uid or gid inside the sandbox, if its real, effective, saved and file-system ids are
+/// equal.
 fn only_id(tid: i32, kind: &str) -> Option<u32> {
     let (status, map) = read(tid, kind)?;
     inside(&map, only(&status, kind)?)
 }
 
-/// A thread's status, and which ids of ours its world knows.
+/// Reads a thread's `status` and its `uid_map` or `gid_map` from `/proc`.
 fn read(tid: i32, kind: &str) -> Option<(String, String)> {
     let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
     let map = fs::read_to_string(format!("/proc/{tid}/{kind}_map")).ok()?;
     Some((status, map))
 }
 
-/// The one that a status line of four has.
+/// Returns the id on the `Uid:` or `Gid:` line of `status`, if all four values are equal.
 fn only(status: &str, kind: &str) -> Option<u32> {
     let ids = ids_of(status, kind)?;
     ids.iter().all(|id| *id == ids[0]).then_some(ids[0])
 }
 
-/// Real, effective, saved and file-system id.
+/// Parses the real, effective, saved and file-system ids from `/proc/PID/status`.
 pub(super) fn ids_of(status: &str, kind: &str) -> Option<[u32; 4]> {
     let named = |line: &&str| line.to_ascii_lowercase().starts_with(&format!("{kind}:"));
     let line = status.lines().find(named)?;
@@ -151,7 +158,7 @@ pub(super) fn ids_of(status: &str, kind: &str) -> Option<[u32; 4]> {
     ids.try_into().ok()
 }
 
-/// What an id of ours is in a world with this map.
+/// Translates an id of the session's user namespace into the sandbox's, using `map`.
 fn inside(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().ok());

@@ -1,4 +1,4 @@
-//! What the threads that answer guests' notified calls share.
+//! State shared by the threads that handle guests' intercepted system calls.
 
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
@@ -16,41 +16,41 @@ use crate::segments::Segments;
 use crate::sockets::promotion::Promotions;
 use crate::trace::{Handle, Orders};
 
-/// Work that touches guest memory.
+/// Work that accesses guest memory and therefore runs on the dedicated memory thread.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<Doors>) + Send>;
 
-/// A session's state for notified calls, and for the file door and the tracer where they meet it.
+/// Per-session state of the syscall supervisor, including what it shares with the FUSE server and the tracer.
 #[derive(Debug)]
 pub struct Doors {
-    /// The link, the register of guests, and the file door.
+    /// The link, the guest registry and the FUSE server.
     pub mount: Arc<Shared>,
-    /// The tracer.
+    /// Handle to the tracer thread.
     pub tracer: Arc<Handle>,
-    /// Who is whose child.
+    /// Parent-child relationships among guests.
     pub families: Families,
-    /// Gives guests descriptors.
+    /// Installs file descriptors in guests.
     pub installer: Installer,
-    /// What guests wait for at home.
+    /// Forwarded calls that await home's reply.
     pub(crate) forwarded: Forwarded,
-    /// What guests pass to each other over home's sockets.
+    /// Descriptors in transit between guests over sockets at home.
     pub(crate) in_flight: DescriptorsInFlight,
-    /// What becomes home's because they pass it to others there.
+    /// State for moving node-local objects to home when guests pass them to processes there.
     pub(crate) promotions: Promotions,
-    /// Messages of theirs that do not pass home.
+    /// Mailbox connections whose messages bypass home.
     pub circuits: Circuits,
-    /// Numbers of their shared memory.
+    /// Allocates ids for guests' System V shared memory segments.
     pub(crate) segments: Segments,
     /// The directory of their POSIX message queues, if the kernel has such queues.
     pub(crate) queues: Option<OwnedFd>,
-    /// They may compute on some of the node's CPUs only.
+    /// Whether guests are restricted to a subset of the node's CPUs.
     pub(crate) has_cpu_limit: bool,
-    /// To the memory thread.
+    /// Task queue of the thread that accesses guest memory.
     memory: Mutex<Sender<MemoryTask>>,
 }
 
 impl Doors {
-    /// Those of a session. `mount` makes what they share with the file door, which has to know them; `memory` leads to a thread that executes
-    /// what comes.
+    /// Creates a session's supervisor state. `mount` builds the state shared with the FUSE server, which
+    /// needs a reference back to the supervisor. `memory` is the task queue of the memory thread.
     pub fn new(
         mount: impl FnOnce(Box<dyn Session>) -> Shared,
         orders: Orders,
@@ -78,7 +78,7 @@ impl Doors {
         })
     }
 
-    /// Has the memory thread do something.
+    /// Queues a task for the thread that accesses guest memory.
     pub fn with_memory(&self, task: MemoryTask) {
         // The thread lives as long as the session.
         let _ = self

@@ -1,69 +1,72 @@
-//! Who is whose child among the guests, as far as the node can answer for home.
+//! Tracks parent-child relationships among guests, so that the node can answer wait calls without home.
 //!
-//! Home's kernel knows who is whose child and what has become of it, but of a guest's end the node hears first. So a guest is *answered here* when
-//! it waits for its children, as long as it is certain what home would say: all of them are guests of this session, they are kept until they
-//! are waited for, and nothing but their ends is asked for. The signal that it gets for each (`SIGCHLD`) is then sent here, too. Home is told who has been
-//! waited for.
+//! Home's kernel owns the process tree, but the node learns of a guest's exit first. A guest's wait calls are
+//! therefore *answered locally* as long as home's answer is certain: all its children are guests of this
+//! session, they remain zombies until reaped, and the call asks only for exits. The node then also sends the
+//! `SIGCHLD` for each child, and notifies home of reaped children.
 //!
-//! When one of these no longer holds, home is asked from then on. So it is for everybody as soon as a signal comes from home: it may be for a group
-//! whose members have it all at once natively, so that nobody hears of another's end before his own signal.
+//! Once any of these conditions fails, the guest's wait calls are forwarded permanently. The same happens for
+//! all guests as soon as a signal arrives from home. That signal may target a process group, whose members
+//! natively receive it at once, so no member may observe another's exit before its own signal.
 //!
-//! Home also keeps everything that arrives after a child's end waiting until the child's deputy has ended (`agent::exiting` at home).
+//! Home also delays everything that arrives after a child's exit until the child's deputy has exited
+//! (`agent::exiting` at home).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_link::wire::Usage;
 
-/// Those of a session.
+/// The parent-child relationships among a session's guests.
 #[derive(Debug, Default)]
 pub struct Families {
     register: Mutex<Register>,
-    /// Held from when a child has been waited for until home has been told, and where home is asked about children. Not by who reads the
-    /// link.
+    /// Held from reaping a child until home has been notified, and while forwarding wait calls. The link
+    /// reader must not take it.
     order: Mutex<()>,
 }
 
 impl Families {
-    /// The register, locked. Nothing is sent meanwhile.
+    /// Locks the process tree. Nothing may be sent while the guard is held.
     pub fn lock(&self) -> MutexGuard<'_, Register> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Home hears of children in the order in which this is held.
+    /// Takes the lock that orders messages to home about child processes.
     pub fn in_order(&self) -> MutexGuard<'_, ()> {
         self.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Most ends that are remembered until home tells of them, too. Some it never does: signals of children that end together are one.
+/// Maximum number of locally signalled exits remembered until home's duplicate `SIGCHLD` arrives. Some
+/// duplicates never arrive, because signals coalesce.
 const TOLD_MAX: usize = 64;
 
-/// The register: a state machine without I/O.
+/// The guests' process tree, as a state machine without I/O.
 #[derive(Debug, Default)]
 pub struct Register {
-    /// By the home pid of the guest whose they are.
+    /// Each guest's record, by home pid.
     families: HashMap<u32, Family>,
 }
 
 /// A guest and its children.
 #[derive(Debug)]
 struct Family {
-    /// Whose child it is, if that is a guest.
+    /// The parent's pid, if the parent is a guest.
     parent: Option<u32>,
-    /// That one has ended: home's kernel knows whose child it is now.
+    /// The parent has exited, and only home's kernel knows the new parent.
     orphan: bool,
-    /// The user that it belongs to; `None` if it may have become another.
+    /// The guest's uid; `None` if it may have changed.
     user: Option<u32>,
-    /// It is answered here.
+    /// Whether the node answers this guest's wait calls.
     here: bool,
-    /// In the order of their birth. Empty if it is not answered here.
+    /// Children in creation order. Empty if wait calls are forwarded to home.
     children: Vec<Child>,
-    /// Those that have ended, of which it was told here and may be told again by home.
+    /// Exited children for which the node has sent `SIGCHLD` and home may send a duplicate.
     told: VecDeque<u32>,
-    /// Its threads that wait for some of them.
+    /// The guest's blocked wait calls.
     waiting: Vec<Waiting>,
-    /// What those have used for whom it has waited, if that is known.
+    /// Total resource usage of reaped children, if known.
     used: Option<Usage>,
 }
 
@@ -73,82 +76,82 @@ struct Child {
     end: Option<End>,
 }
 
-/// How a child has ended.
+/// Exit information of a child process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
-    /// The child.
+    /// The child's pid.
     pub pid: u32,
-    /// Whose it was.
+    /// The child's uid.
     pub user: u32,
-    /// Its wait status.
+    /// The child's wait status.
     pub status: i32,
-    /// What it has used, with those for whom it has waited, if that is known.
+    /// Resource usage of the child and its reaped descendants, if known.
     pub usage: Option<Usage>,
 }
 
-/// Which children a wait is for.
+/// The children that a wait call selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Which {
-    /// Any.
+    /// Any child.
     Any,
-    /// This one.
+    /// The child with this pid.
     One(u32),
 }
 
-/// What is asked of a guest's children.
+/// Parameters of a `wait4` or `waitid` call.
 #[derive(Debug, Clone, Copy)]
 pub struct Wait {
-    /// Of which.
+    /// The children to wait for.
     pub which: Which,
-    /// It waits until one has ended.
+    /// Block until a child exits (no `WNOHANG`).
     pub waits: bool,
-    /// One that has ended stays, to be waited for again.
+    /// Leave the exited child waitable (`WNOWAIT`).
     pub keeps: bool,
-    /// It wants to know what the child has used.
+    /// Whether the caller requests the child's resource usage.
     pub wants_usage: bool,
 }
 
-/// A call that waits for children.
+/// A pending `wait4` or `waitid` call.
 #[derive(Debug)]
 pub struct Waiting {
-    /// Its frame id.
+    /// The call's frame id.
     pub id: u64,
-    /// What it asks.
+    /// The call's parameters.
     pub wait: Wait,
-    /// The call as home would get it.
+    /// The encoded call, in case it must be forwarded to home.
     pub payload: Vec<u8>,
 }
 
-/// What a wait is answered.
+/// The result of a wait call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// None has ended yet.
+    /// No matching child has exited yet.
     Nothing,
-    /// There is no such child.
+    /// No matching child exists (`ECHILD`).
     NoChild,
-    /// This one has ended; `gone` if it has been waited for with that.
+    /// A child has exited. The flag is true if this call reaped it.
     Ended(End, bool),
 }
 
-/// What becomes of a wait.
+/// How a new wait call is handled.
 #[derive(Debug)]
 pub enum Asked {
-    /// It is answered.
+    /// The call completes immediately with this result.
     Now(Found),
-    /// It will be.
+    /// The call blocks on the node until a child exits.
     Later,
-    /// Home is to be asked this, and what was asked before.
+    /// These calls must be forwarded to home: the guest's blocked wait calls, then the new call.
     Home(Vec<Waiting>),
 }
 
-/// What follows from the end of a guest.
+/// The actions required after a guest exits.
 #[derive(Debug, Default)]
 pub struct Ended {
-    /// Whose child it was, if that is answered here, and how it has ended.
+    /// The parent's pid and the exit information, if the node answers the parent's wait calls.
     pub parent: Option<(u32, End)>,
-    /// Calls that are answered with that.
+    /// Wait calls completed by the exit, as frame id and result.
     pub answers: Vec<(u64, Found)>,
-    /// Calls with which home is to be asked.
+    /// Wait calls that must now be forwarded to home.
     pub left: Vec<Waiting>,
 }
 
@@ -166,7 +169,7 @@ impl Family {
         }
     }
 
-    /// Home is asked from now on. Gives the calls that wait.
+    /// Stops answering this guest's wait calls locally. Returns the blocked calls for forwarding.
     fn leave(&mut self) -> Vec<Waiting> {
         self.here = false;
         self.children.clear();
@@ -174,7 +177,7 @@ impl Family {
         std::mem::take(&mut self.waiting)
     }
 
-    /// The answer to a wait, if there is one already.
+    /// Returns the result of a wait call, or `None` if the call must block.
     fn answer(&mut self, wait: Wait) -> Option<Found> {
         let is_wanted = |child: &Child| [Which::Any, Which::One(child.pid)].contains(&wait.which);
         if !self.children.iter().any(is_wanted) {
@@ -198,7 +201,7 @@ impl Family {
         Some(Found::Ended(end, !wait.keeps))
     }
 
-    /// Whether a wait wants to know what nobody here does.
+    /// Returns whether a wait call requests resource usage that the node does not know.
     fn is_unsure(&self, wait: Wait) -> bool {
         let unknown = |child: &Child| child.end.is_some_and(|end| end.usage.is_none());
         wait.wants_usage && self.children.iter().any(unknown)
@@ -206,12 +209,13 @@ impl Family {
 }
 
 impl Register {
-    /// A job's first process, of this user.
+    /// Registers a job's first process, running as `user`.
     pub fn begin(&mut self, pid: u32, user: u32, here: bool) {
         self.families.insert(pid, Family::new(None, Some(user), here));
     }
 
-    /// A guest has made another one, its child or, if it is nobody's here, somebody else's.
+    /// Registers guest `pid`, created by `maker`. `is_child` is false if its parent is a process other than
+    /// `maker`.
     pub fn born(&mut self, maker: u32, pid: u32, is_child: bool, here: bool) {
         let Some(family) = self.families.get_mut(&maker) else {
             return;
@@ -224,18 +228,19 @@ impl Register {
         self.families.insert(pid, born);
     }
 
-    /// Whose child a guest is, if that is a guest.
+    /// Returns a guest's original parent, if that was a guest.
     pub fn parent_of(&self, pid: u32) -> Option<u32> {
         self.families.get(&pid)?.parent
     }
 
-    /// Whose child a guest is now, if that is a guest.
+    /// Returns a guest's parent, if that is a guest and has not exited.
     pub fn living_parent_of(&self, pid: u32) -> Option<u32> {
         let family = self.families.get(&pid).filter(|family| !family.orphan)?;
         family.parent
     }
 
-    /// A guest has ended, or will have before any other hears more from home.
+    /// Marks the children of `pid` as orphans. The guest has exited, or will before any other guest hears
+    /// from home again.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families
@@ -246,19 +251,21 @@ impl Register {
         }
     }
 
-    /// Whether a guest is answered here.
+    /// Returns whether the node answers a guest's wait calls.
     pub fn is_here(&self, pid: u32) -> bool {
         self.families.get(&pid).is_some_and(|family| family.here)
     }
 
-    /// Whether a guest that is answered here has been told that this one has ended.
+    /// Returns whether guest `pid`, whose wait calls the node answers, has been notified of the exit of
+    /// `child`.
     pub fn has_heard_of(&self, pid: u32, child: u32) -> bool {
         let children = self.families.get(&pid).map(|family| family.children.as_slice());
         let lives = |other: &Child| other.pid == child && other.end.is_none();
         !children.unwrap_or_default().iter().any(lives)
     }
 
-    /// Home tells a guest that this child has ended: whether it was told here before.
+    /// Returns whether home's `SIGCHLD` for `child` duplicates a signal that the node sent, and removes that
+    /// record.
     pub fn take_told(&mut self, pid: u32, child: u32) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;
@@ -267,18 +274,19 @@ impl Register {
         place.and_then(|place| family.told.remove(place)).is_some()
     }
 
-    /// Home is asked about a guest's children from now on. Gives the calls that wait for them.
+    /// Stops answering a guest's wait calls locally. Returns the blocked calls for forwarding.
     pub fn leave(&mut self, pid: u32) -> Vec<Waiting> {
         let family = self.families.get_mut(&pid);
         family.map(Family::leave).unwrap_or_default()
     }
 
-    /// The same for all guests that there are.
+    /// Stops answering wait calls locally for all existing guests. Returns the blocked calls for forwarding.
     pub fn leave_all(&mut self) -> Vec<Waiting> {
         self.families.values_mut().flat_map(Family::leave).collect()
     }
 
-    /// A guest may become another user, for whom its parent's kernel is home's to say.
+    /// Records that a guest's uid may change, so that only home can report it. Stops answering the wait calls
+    /// of the guest and its parent locally, and returns the blocked calls.
     pub fn change_user(&mut self, pid: u32) -> Vec<Waiting> {
         let Some(family) = self.families.get_mut(&pid) else {
             return Vec::new();
@@ -291,7 +299,7 @@ impl Register {
         left
     }
 
-    /// A guest waits for children.
+    /// Handles a new wait call of guest `pid`.
     pub fn wait(&mut self, pid: u32, waiting: Waiting) -> Asked {
         let Some(family) = self.families.get_mut(&pid) else {
             return Asked::Home(vec![waiting]);
@@ -308,7 +316,7 @@ impl Register {
         Asked::Later
     }
 
-    /// A call waits no longer. False if it did not wait here.
+    /// Cancels a blocked wait call. Returns false if it was not blocked on the node.
     pub fn give_up(&mut self, pid: u32, id: u64) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;
@@ -318,12 +326,12 @@ impl Register {
         family.waiting.len() < count
     }
 
-    /// A job's first process has ended before it was a guest.
+    /// Removes a job's first process that exited before it became a guest.
     pub fn forget(&mut self, pid: u32) {
         self.families.remove(&pid);
     }
 
-    /// A guest has ended.
+    /// Records a guest's exit and returns the resulting actions.
     pub fn ended(&mut self, pid: u32, status: i32, usage: Usage) -> Ended {
         let mut ended = Ended::default();
         let Some(family) = self.families.remove(&pid) else {
@@ -350,7 +358,7 @@ impl Register {
             }),
         };
         child.end = Some(end);
-        // Whether there is a core dump, home's kernel says.
+        // Only home's kernel knows whether a core was dumped.
         let unsure = |waiting: &Waiting| parents.is_unsure(waiting.wait);
         if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) || parents.waiting.iter().any(unsure) {
             ended.left = parents.leave();
@@ -397,7 +405,7 @@ mod tests {
         }
     }
 
-    /// A job's first process, 1, of user 7, with these children.
+    /// Builds a process tree whose root has pid 1, uid 7 and the given children.
     fn family(children: &[u32]) -> Register {
         let mut register = Register::default();
         register.begin(1, 7, true);
@@ -412,7 +420,7 @@ mod tests {
         register.wait(pid, Waiting { id, wait, payload })
     }
 
-    /// The child that a wait found, its status, and what it had used.
+    /// Extracts the child's pid, status and user time from a completed wait.
     fn found(asked: Asked) -> (u32, i32, Option<u64>) {
         match asked {
             Asked::Now(Found::Ended(end, _)) => (end.pid, end.status, end.usage.map(|usage| usage.user_us)),
@@ -420,7 +428,7 @@ mod tests {
         }
     }
 
-    /// The calls with which home is asked.
+    /// Returns the frame ids of the calls to be forwarded.
     fn ids(left: &[Waiting]) -> Vec<u64> {
         left.iter().map(|waiting| waiting.id).collect()
     }
@@ -470,7 +478,7 @@ mod tests {
         let parents = |register: &Register| [1, 2, 3, 4].map(|pid| register.living_parent_of(pid));
         assert_eq!(parents(&register), [None, Some(1), Some(2), None]);
         register.ended(2, 0, used(1));
-        // Another guest gets the same number.
+        // A new guest reuses the pid.
         register.born(1, 2, true, true);
         assert_eq!(parents(&register), [None, Some(1), None, None]);
     }
@@ -502,7 +510,7 @@ mod tests {
         found(ask(&mut register, 2, 1, ANY));
         register.ended(2, 0, used(3));
         assert_eq!(found(ask(&mut register, 1, 1, ANY)), (2, 0, Some(8)));
-        // Where home was asked, home knows.
+        // Once a guest's waits are forwarded, only home knows its total usage.
         let mut register = family(&[2, 3]);
         register.leave(2);
         assert!(matches!(ask(&mut register, 1, 1, one(3)), Asked::Later));
@@ -528,7 +536,7 @@ mod tests {
         assert!(register.take_told(1, 2) && !register.take_told(1, 2) && !register.take_told(1, 3));
         let mut register = family(&[2]);
         register.ended(2, 0, used(1));
-        // Another child with that number.
+        // A new child reuses the pid.
         register.born(1, 2, true, true);
         assert!(!register.take_told(1, 2));
     }
@@ -545,7 +553,7 @@ mod tests {
         assert_eq!(left, [1, 2]);
         assert!(register.ended(4, 0, used(1)).parent.is_none());
         assert!(matches!(ask(&mut register, 1, 3, LOOK), Asked::Home(left) if ids(&left) == [3]));
-        // Whoever is born later is answered here; not if home knows whose it is, or of which user.
+        // Guests created later are answered locally, unless only home knows their parent or uid.
         register.born(1, 5, true, true);
         register.born(5, 6, true, true);
         assert!(register.is_here(5));

@@ -1,20 +1,22 @@
-//! Checks a guest's seccomp filter as the kernel does before it looks whether the process may install one: so programs find out whether
-//! there are filters.
+//! Validates a guest's seccomp filter, as the kernel does before checking permission to install it. Programs
+//! rely on this order to probe for seccomp support.
 
 use afield_abi::syscalls::nr;
 
 use crate::sys::{errno, memory};
 
-/// Most instructions of a filter (`BPF_MAXINSNS`).
+/// Maximum number of instructions in a filter (`BPF_MAXINSNS`).
 const INSTRUCTIONS_MAX: u16 = 4096;
 
+/// Validates the header of the seccomp filter that a call installs, if any.
+///
 /// # Errors
-/// What the kernel would say of the filter that a call installs.
+/// The errno with which the kernel would reject the filter.
 pub(super) fn check_program(tid: i32, number: u32, arguments: &[u64; 6]) -> Result<(), i32> {
     place(number, arguments).map_or(Ok(()), |place| check(tid, place))
 }
 
-/// Where a call that installs a filter has it.
+/// Returns the address of the `sock_fprog` if the call installs a seccomp filter.
 fn place(number: u32, arguments: &[u64; 6]) -> Option<u64> {
     match number {
         nr::SECCOMP if arguments[0] as u32 == libc::SECCOMP_SET_MODE_FILTER => Some(arguments[2]),
@@ -26,7 +28,7 @@ fn place(number: u32, arguments: &[u64; 6]) -> Option<u64> {
 }
 
 fn check(tid: i32, place: u64) -> Result<(), i32> {
-    // A count, and an address.
+    // `struct sock_fprog`: an instruction count and an address.
     let mut program = [0; 16];
     memory::read(tid, place, &mut program).map_err(|error| errno(&error))?;
     match u16::from_ne_bytes([program[0], program[1]]) {

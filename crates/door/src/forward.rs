@@ -1,11 +1,13 @@
-//! Calls that go home.
+//! Forwards system calls to home.
 //!
-//! A forwarded call crosses the link as its number, its registers, and the memory that its shape in the table names
-//! ([`CallHeader`](afield_link::wire::CallHeader)). The deputy checks it against the same table: a node can make a deputy execute only `Home`
-//! rows, and the deputy never uses a register that the table calls a pointer; it puts its own buffers there.
+//! A forwarded call is sent as its number, its argument registers and the buffers that the syscall table
+//! describes ([`CallHeader`](afield_link::wire::CallHeader)). The deputy validates it against the same table,
+//! so a node can make a deputy execute only `Home` rows. The deputy never uses a pointer argument as
+//! received; it substitutes its own buffers.
 //!
-//! A call on a home object carries the object's handle in place of the descriptor. A call that returns a descriptor (`socket`, `accept`,
-//! `inotify_init`, `pidfd_open`) brings the handle number for the new object, so the answer is a single message.
+//! A call on a home object carries the object's handle in place of the descriptor. A call that returns a
+//! descriptor (`socket`, `accept`, `inotify_init`, `pidfd_open`) carries a preallocated handle for the new
+//! object, so the reply is a single message.
 
 use std::sync::Arc;
 
@@ -56,7 +58,7 @@ impl crate::Doors {
 }
 
 impl Door {
-    /// A notified call that home is asked about.
+    /// Builds the pending-call record for a seccomp notification that needs a reply from home.
     pub(super) fn call(
         &self,
         notification: &Notification,
@@ -81,7 +83,7 @@ impl Door {
         }
     }
 
-    /// An operation on a home object in place of the call, which is one that natively never waits.
+    /// Sends an operation on a home object in place of the call. Only for calls that never block natively.
     pub(super) fn operate(
         &mut self,
         notification: &Notification,
@@ -96,7 +98,7 @@ impl Door {
         later(self.doors.begin(call, false, send))
     }
 
-    /// Sends a call home.
+    /// Forwards a system call to home.
     pub(super) fn forward(
         &mut self,
         notification: &Notification,
@@ -109,7 +111,7 @@ impl Door {
         self.forward_named(notification, (tid, pid), number, arguments, None, then)
     }
 
-    /// As [`forward`](Self::forward), with another path than the guest's as the first argument.
+    /// Like [`forward`](Self::forward), but replaces the path in the first argument with `first`, if given.
     pub(super) fn forward_named(
         &mut self,
         notification: &Notification,
@@ -208,7 +210,7 @@ impl Door {
                 measured = Some((places[index], places[*counter as usize]));
             }
         }
-        // Another thread may have got the id of one that was killed, and what was read is that one's memory.
+        // If the caller was killed and its thread id reused, the data was read from the wrong process.
         if !self.listener.is_waiting(notification.id) {
             return Ok(Verdict::Later);
         }
@@ -218,7 +220,7 @@ impl Door {
             self.doors.mount.files.handles.add(result, true, 0);
             let mut access = libc::O_RDWR as u32;
             if number == nr::IOCTL {
-                // The other side of a pseudo-terminal.
+                // `TIOCGPTPEER` opens the slave side of a pseudo-terminal.
                 self.doors.mount.files.handles.mark_terminal(result);
                 access = arguments[2] as u32 & libc::O_ACCMODE as u32;
             }
@@ -267,7 +269,7 @@ impl Door {
         }
         let send = |id| {
             if self.doors.mount.files.home.has_locks() {
-                // If the mount is gone there is nothing to tell.
+                // If the mount is gone, there is nothing to flush.
                 let _ = crate::fs::settle(&self.doors.mount);
             }
             if object.is_some_and(|handle| circuits::take_call(&self.doors, handle, &payload, id)) {
@@ -297,7 +299,8 @@ impl Door {
         )
     }
 
-    /// A call that is possible only at home: the guest is taken there for it, or hears from home that it fails.
+    /// Handles a call that only a process at home can make. Home either migrates the guest back or replies
+    /// with an error.
     pub(super) fn go_home(
         &self,
         notification: &Notification,
@@ -318,7 +321,8 @@ impl Door {
         )
     }
 
-    /// A call on a descriptor that is not home's is the node's kernel's, but must not give an address to what home knows nothing of.
+    /// Lets the node's kernel execute a call on a node-local descriptor. Rejects `bind` and `connect`,
+    /// because home would not know the socket.
     pub(super) fn on_private(
         &mut self,
         (tid, pid): (i32, u32),
@@ -333,7 +337,7 @@ impl Door {
     }
 }
 
-/// True for a socket of the node's own kernel.
+/// Returns whether a descriptor is a socket of the node's own kernel.
 pub(super) fn is_socket(tid: i32, descriptor: u32) -> bool {
     std::fs::read_link(format!("/proc/{tid}/fd/{descriptor}"))
         .is_ok_and(|link| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"))

@@ -1,7 +1,8 @@
-//! Calls that home makes for guests, from the frame that asks for one to its reply.
+//! Tracks forwarded calls from request to reply.
 //!
-//! A guest's signals interrupt what it waits for there. Those of its own timers come from the node's kernel, which wakes nobody in a notified call,
-//! so the tracer looks at threads that wait while their process has a timer.
+//! A guest's signals must interrupt calls that are blocked at home. Signals from the guest's own timers are
+//! raised by the node's kernel, which does not wake a thread waiting on a seccomp notification. The tracer
+//! therefore polls blocked threads whose process has a timer.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,87 +21,87 @@ use crate::sys::signals::State;
 use crate::trace::Order;
 use crate::{Doors, signal_checks, waits};
 
-/// What the guests of a session wait for at home.
+/// A session's forwarded calls that await a reply from home.
 #[derive(Debug, Default)]
 pub struct Forwarded {
-    /// Calls by frame id.
+    /// Pending calls by frame id.
     calls: Mutex<HashMap<u64, Call>>,
-    /// The newest frame id.
+    /// The most recently assigned frame id.
     last_id: AtomicU64,
-    /// Some process has armed a timer of its own.
+    /// Set once any guest has armed a timer.
     pub(crate) timers: AtomicBool,
 }
 
-/// A forwarded call whose reply is awaited.
+/// A forwarded call that awaits its reply.
 #[derive(Debug)]
 pub struct Call {
     /// Home pid of the caller's process.
     pub pid: u32,
-    /// The waiting thread.
+    /// The thread blocked in the call.
     pub tid: i32,
-    /// Who answers it.
+    /// The seccomp listener through which the call is answered.
     pub listener: Arc<Listener>,
-    /// Its notification.
+    /// The seccomp notification id.
     pub notification: u64,
-    /// Guest memory that the reply fills: address and length.
+    /// Guest buffers that the reply fills, as address and length.
     pub outputs: Vec<(u64, usize)>,
-    /// The output that is cut, and the one whose `int` says how many bytes of it there are.
+    /// Indices into `outputs` of a variable-length buffer and of the `int` that holds its actual length.
     pub measured: Option<(usize, usize)>,
-    /// The call.
+    /// The system call number.
     pub number: u32,
-    /// What follows when home has answered.
+    /// The action to take when home replies.
     pub then: Then,
-    /// What becomes of it if it is interrupted at home.
+    /// Restart behaviour if the call is interrupted at home.
     pub restart: Restart,
-    /// It has been cancelled.
+    /// Whether cancellation of the call has been requested.
     pub cancelled: bool,
-    /// The home object that it is about.
+    /// Handle of the home object that the call operates on, if any.
     pub object: Option<u64>,
-    /// What its reply says of what is kept.
+    /// How the reply affects the node's cache of call results.
     pub concern: Concern,
 }
 
 impl Call {
-    /// Whether it may send a message over a socket of the node's own when home has answered.
+    /// Returns whether the call may send a message on a node-local socket after home replies.
     fn sends_here(&self) -> bool {
         self.object.is_none() && matches!(self.number, nr::SENDMSG | nr::SENDMMSG)
     }
 }
 
-/// A call that could not be sent.
+/// A call that could not be sent to home.
 #[derive(Debug)]
 pub struct Unsent {
-    /// Why.
+    /// The cause of the failure.
     pub errno: i32,
-    /// The call, if nobody else has taken it.
+    /// The call, unless another thread has already taken it.
     pub call: Option<Box<Call>>,
 }
 
-/// What follows on home's answer.
+/// The action to take when home replies to a call.
 pub enum Then {
-    /// The guest gets it.
+    /// Return home's result to the guest.
     Answer,
     /// If home succeeded, the node's kernel executes the call too.
     Execute,
-    /// If home succeeded, the guest gets this descriptor.
+    /// If home succeeded, install this descriptor in the guest.
     Install(Gift),
-    /// This is done with the reply.
+    /// Pass the reply to this continuation.
     Continue(Continuation),
 }
 
-/// What is done with the reply to a call, by the memory thread: the call is its to answer.
+/// A callback that processes a reply on the memory thread. It is responsible for answering the call.
 pub type Continuation = Box<dyn FnOnce(&Arc<Doors>, Call, Reply) + Send>;
 
 /// Home's reply to an operation.
 #[derive(Debug)]
 pub struct Reply {
-    /// A value or a negated errno.
+    /// The return value or a negated errno.
     pub result: i64,
-    /// Bits of [`afield_link::wire::note`].
+    /// Flags from [`afield_link::wire::note`].
     pub notes: u32,
-    /// The data.
+    /// The reply's payload.
     pub data: Vec<u8>,
-    /// Where the contents are instead.
+    /// Shared-memory buffer that holds the contents in place of `data`, if any.
     pub lease: Option<Lease>,
 }
 
@@ -123,10 +124,11 @@ impl Doors {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a call and has it sent under its frame id; `waits` if it may wait at home, where a signal has to interrupt it.
+    /// Registers a call and invokes `send` with its frame id. `waits` means that the call may block at home,
+    /// where signals must interrupt it.
     ///
     /// # Errors
-    /// The errno of `send`, with the call, which is then not registered.
+    /// The errno from `send`, together with the call, which is no longer registered.
     pub fn begin(
         &self,
         call: Call,
@@ -147,17 +149,17 @@ impl Doors {
             self.cancel_if_wanted(id);
         }
         if waits && self.has_timer(pid) {
-            // From now on the tracer has to look at this thread from time to time.
+            // The tracer must now poll this thread for timer signals.
             self.tracer.give(Order::Look { tid });
         }
-        // A signal that came before the thread was known to wait at home has woken nobody.
+        // A signal that arrived before the call was registered did not interrupt it.
         if waits && !signal_checks::note(id) {
             self.look_at_call(id);
         }
         Ok(())
     }
 
-    /// Whether a call has not been answered yet.
+    /// Returns whether call `id` still awaits its reply.
     pub fn has_call(&self, id: u64) -> bool {
         self.calls().contains_key(&id)
     }
@@ -172,25 +174,27 @@ impl Doors {
         }
     }
 
-    /// A call in which a guest waits for home: thread, listener and notification.
+    /// Returns the thread, listener and notification id of any pending call of process `pid`.
     pub fn waiting_call(&self, pid: u32) -> Option<(i32, Arc<Listener>, u64)> {
         let calls = self.calls();
         let call = calls.values().find(|call| call.pid == pid)?;
         Some((call.tid, Arc::clone(&call.listener), call.notification))
     }
 
-    /// Whether a thread waits for home, and does nothing here when it has been answered.
+    /// Returns whether a thread is blocked in a forwarded call that will not send on a node-local socket
+    /// afterwards.
     pub fn awaits_home(&self, tid: i32) -> bool {
         let waits = |call: &Call| call.tid == tid && !call.sends_here();
         self.calls().values().any(waits)
     }
 
-    /// Takes a call whose reply has come.
+    /// Removes and returns the pending call with frame id `id`.
     pub fn take_call(&self, id: u64) -> Option<Call> {
         self.calls().remove(&id)
     }
 
-    /// A signal wants the call's thread: interrupt it at home. Its reply says what came of it.
+    /// Cancels a call because its thread has a signal. The reply shows whether the call was interrupted or
+    /// completed.
     pub fn interrupt_call(&self, id: u64) {
         let first = match self.calls().get_mut(&id) {
             Some(call) => !std::mem::replace(&mut call.cancelled, true),
@@ -201,7 +205,7 @@ impl Doors {
         }
     }
 
-    /// Interrupts a call that has been cancelled, perhaps before it was made.
+    /// Interrupts a call if it is marked as cancelled, which can happen before it is sent.
     pub fn cancel_if_wanted(&self, id: u64) {
         let pid = self
             .calls()
@@ -209,7 +213,7 @@ impl Doors {
             .filter(|call| call.cancelled)
             .map(|call| call.pid);
         match pid {
-            // Home does not know of it.
+            // A wait call blocked on the node is unknown to home.
             Some(pid) if self.families.lock().give_up(pid, id) => {
                 self.with_memory(Box::new(move |doors| waits::interrupt(doors, id)));
             }
@@ -218,33 +222,33 @@ impl Doors {
         }
     }
 
-    /// Has a deputy close an object that its guest will not get.
+    /// Asks a deputy to close an object that its guest will not receive.
     pub fn close_object(&self, pid: u32, handle: u64) {
         if let Err(errno) = handles::send_operation(&self.mount, 0, pid, HandleOp::Close, handle, (0, 0, 0)) {
             debug!("closing object {handle}: errno {errno}");
         }
     }
 
-    /// Interrupts all that a process waits for at home.
+    /// Interrupts all pending forwarded calls of a process.
     pub fn interrupt_calls_of(&self, pid: u32) {
         self.interrupt_calls(|call| call.pid == pid);
     }
 
-    /// Interrupts some of the calls that wait for home.
+    /// Interrupts the pending calls that match `is_wanted`.
     pub fn interrupt_calls(&self, is_wanted: impl Fn(&Call) -> bool) {
         for id in self.ids_of_calls(|call| is_wanted(call) && !call.cancelled) {
             self.interrupt_call(id);
         }
     }
 
-    /// Some of the calls that wait for home.
+    /// Returns the frame ids of the pending calls that match `is_wanted`.
     pub(crate) fn ids_of_calls(&self, is_wanted: impl Fn(&Call) -> bool) -> Vec<u64> {
         let calls = self.calls();
         let wanted = calls.iter().filter(|(_, call)| is_wanted(call));
         wanted.map(|(id, _)| *id).collect()
     }
 
-    /// A process has armed a timer of its own.
+    /// Records that a process has armed a timer.
     pub fn note_timer(&self, pid: u32) {
         if let Some(process) = self.mount.guests.lock().process_mut(pid) {
             process.timers = true;
@@ -252,7 +256,7 @@ impl Doors {
         self.forwarded.timers.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a process has ever armed a timer of its own.
+    /// Returns whether a process has ever armed a timer.
     pub fn has_timer(&self, pid: u32) -> bool {
         self.forwarded.timers.load(Ordering::Relaxed)
             && self

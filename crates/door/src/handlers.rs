@@ -1,7 +1,7 @@
-//! From a notified call to what handles it.
+//! Dispatches intercepted system calls to their handlers.
 //!
-//! The table of calls names a handler for each call that needs more than its class says. The handler answers the call, or changes its
-//! arguments and leaves the rest to the class.
+//! The syscall table names a handler for each call that needs more than the default treatment of its class.
+//! The handler either answers the call, or adjusts its arguments and falls back to that default.
 
 use std::sync::Arc;
 
@@ -14,35 +14,35 @@ use crate::forwarded::Then;
 use crate::sys::seccomp::{Answer, Notification};
 use crate::trace::Order;
 
-/// A call that has come out of the door.
+/// A system call received through a seccomp notification.
 pub(super) struct Notified<'a> {
-    /// The kernel's notification.
+    /// The kernel's seccomp notification.
     pub notification: &'a Notification,
-    /// The thread that makes it.
+    /// The calling thread.
     pub tid: i32,
-    /// Its process, by home pid.
+    /// Home pid of the calling process.
     pub pid: u32,
-    /// The call's number.
+    /// The system call number.
     pub number: u32,
-    /// Its arguments, as they go home.
+    /// The arguments to forward to home. Handlers may modify them.
     pub arguments: [u64; 6],
 }
 
 impl Notified<'_> {
-    /// The thread and its process.
+    /// Returns the caller's thread id and home pid.
     pub(super) fn who(&self) -> (i32, u32) {
         (self.tid, self.pid)
     }
 }
 
-/// Events of `inotify` that tell of reading.
+/// The `inotify` events that read-only access generates.
 const READING: u32 = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
 
-/// The node's kernel executes the call.
+/// The verdict that lets the node's kernel execute the call.
 pub(super) const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
 
 impl Door {
-    /// Answers a call, or has it answered later.
+    /// Dispatches an intercepted call, which is answered either immediately or later.
     pub(super) fn handle(&mut self, call: &mut Notified) -> Result<Verdict, i32> {
         if self.is_spread && afield_abi::filter::IPC_CALLS.contains(&call.number) {
             return self.go_home(call.notification, call.who(), call.arguments, Then::Execute);
@@ -52,7 +52,7 @@ impl Door {
             (row.class(&call.arguments), row.handler)
         });
         if let Class::Never(error) = class {
-            // Home makes it possible, or says that it fails.
+            // For these calls, home either migrates the guest back or replies with an error.
             if handler == Handler::Trace {
                 return self.trace_at_home(call);
             }
@@ -72,7 +72,7 @@ impl Door {
         }
     }
 
-    /// Sends a call home as it is.
+    /// Forwards a call to home with its current arguments.
     pub(super) fn forward_on(&mut self, call: &Notified, then: Then) -> Result<Verdict, i32> {
         self.forward(
             call.notification,
@@ -84,7 +84,7 @@ impl Door {
         )
     }
 
-    /// What the call's own handler makes of it; `None` if its class decides.
+    /// Runs the call's specific handler. Returns `None` to fall back to the default for the call's class.
     fn by_handler(
         &mut self,
         call: &mut Notified,
@@ -124,7 +124,7 @@ impl Door {
                 return self.control_process(call);
             }
             Handler::ProcessDescriptor => {
-                // Its owner may see the process's end otherwise.
+                // A pidfd lets its owner observe a child's exit at home, so waits must go there too.
                 waits::leave(&self.doors, pid);
                 return Ok(None);
             }
@@ -167,7 +167,7 @@ impl Door {
                 });
                 Verdict::Later
             }
-            // What is wrong with the descriptor, the kernel says best.
+            // Let the kernel produce the error for a bad descriptor.
             Handler::Synchronisation if look_up(tid, arguments[0] as u32).is_none() => EXECUTE,
             Handler::Synchronisation => {
                 self.forward(notification, tid, pid, nr::SYNC, [0; 6], Then::Execute)?
@@ -178,14 +178,15 @@ impl Door {
                     .files
                     .coherent
                     .watches(arguments[2] as u32 & READING != 0);
-                // What the guest has closed before is no news to it. If the mount is gone, so is the session.
+                // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
+                // session.
                 let _ = crate::fs::settle(&self.doors.mount);
                 return Ok(None);
             }
             Handler::WorkingDirectory => self.working_directory(notification, tid, pid, arguments)?,
 
             Handler::Copy => self.copy_range(call)?,
-            // The deputy opens the other side of a terminal.
+            // The deputy opens the slave side of a pseudo-terminal.
             Handler::DeviceControl if class == Class::Home => return Ok(None),
             Handler::DeviceControl => self.control_device(call)?,
             Handler::Duplicate => {

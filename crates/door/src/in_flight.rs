@@ -1,15 +1,17 @@
-//! Descriptors that a guest passes to a guest over a socket of home's: the receiver gets the same open file.
+//! Descriptors passed between guests over a socket at home. The receiver gets the same open file description.
 //!
-//! At home a stand-in travels in its place; the thing itself waits for the guest that gets the stand-in. Whoever else got it would have
-//! nothing, so it is sent only to peers that are guests of this session.
+//! A placeholder travels through home's socket, while the real descriptor is held on the node for the guest
+//! that receives the placeholder. The placeholder is useless to any other process, so it is sent only to
+//! peers that are guests of this session.
 //!
-//! What is the node's own (a pipe, an event counter, a memory file) waits here. A file of home's tree waits with init: the
-//! session must not hold one (see [`crate::installer`]).
+//! The session holds node-local objects (pipes, eventfds, memfds). Init holds files of home's tree, because
+//! the session must never hold those (see [`crate::installer`]).
 //!
-//! `SO_PEERCRED` at home says whether the peer is a guest; it is asked for each message that carries such descriptors. For any other peer, the
-//! deputy opens files of home's tree again at the guest's offset, and the node's own objects become home's
-//! ([`promotion`](super::sockets::promotion)). Directories and `O_PATH` descriptors that come from a process at home are opened by init in the
-//! world, if they are the same files there.
+//! For each message that carries such descriptors, `SO_PEERCRED` at home determines whether the peer is a
+//! guest. For any other peer, the deputy reopens files of home's tree at the guest's offset, and node-local
+//! objects are moved to home ([`promotion`](super::sockets::promotion)). Directories and `O_PATH` descriptors
+//! received from a process at home are reopened by init in the sandbox, provided that the path leads to the
+//! same file there.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -19,10 +21,10 @@ use crate::installer::{Installer, Kept};
 use crate::sys::errno;
 use crate::sys::seccomp::Listener;
 
-/// Most that wait at a time.
+/// Maximum number of descriptors in flight.
 const WAITING_MAX: usize = 4096;
 
-/// Descriptors by the numbers of their stand-ins.
+/// Descriptors in transit between guests, indexed by the id of the placeholder sent through home.
 #[derive(Debug, Default)]
 pub struct DescriptorsInFlight {
     waiting: Mutex<Waiting>,
@@ -34,22 +36,22 @@ struct Waiting {
     places: HashMap<u64, Place>,
 }
 
-/// Where something waits.
+/// The holder of an in-flight descriptor: the session or the sandbox's init.
 #[derive(Debug)]
 enum Place {
     Here(OwnedFd),
     Init {
-        /// It is a way only (`O_PATH`).
+        /// Whether the descriptor was opened with `O_PATH`.
         only_path: bool,
     },
 }
 
-/// A descriptor that a guest has been given.
+/// A descriptor that has been installed in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Given {
-    /// Its number there.
+    /// The descriptor number in the guest.
     pub number: i32,
-    /// It is a socket, out of which the guest has to take it.
+    /// Whether `number` is a carrier socket from which the guest must receive the actual descriptor.
     pub in_socket: bool,
 }
 
@@ -69,18 +71,19 @@ impl DescriptorsInFlight {
         Ok(number)
     }
 
-    /// Keeps a descriptor. Its number.
+    /// Holds a descriptor until a guest receives it. Returns its placeholder id.
     ///
     /// # Errors
-    /// `ETOOMANYREFS` if too many have not been received.
+    /// `ETOOMANYREFS` if too many descriptors are in flight.
     pub fn keep(&self, descriptor: OwnedFd) -> Result<u64, i32> {
         self.enter(Place::Here(descriptor))
     }
 
-    /// Has init keep what a guest has under a number: of any file, also of home's tree. Waits for init.
+    /// Asks init to hold a copy of a guest's descriptor, which may be a file of home's tree. Blocks on init
+    /// and returns the placeholder id.
     ///
     /// # Errors
-    /// As above, or the errno with which init could not have it.
+    /// `ETOOMANYREFS` if too many descriptors are in flight, or the errno from init.
     pub fn keep_with_init(
         &self,
         installer: &Installer,
@@ -97,7 +100,8 @@ impl DescriptorsInFlight {
         }
     }
 
-    /// Gives it to the guest that waits in a notified call. With `peek` it can be had again. What cannot be given is gone.
+    /// Installs an in-flight descriptor in a guest blocked on a seccomp notification. Unless `peek` is set,
+    /// the descriptor is consumed even on failure.
     pub fn give(
         &self,
         installer: &Installer,
@@ -131,8 +135,8 @@ impl DescriptorsInFlight {
         Some(Given { number, in_socket })
     }
 
-    /// Looks at what waits here, but for some, until `look` has something against one: its number in this process, and its name in
-    /// `/proc`.
+    /// Calls `look` with the number and `/proc` link target of each descriptor that the session holds,
+    /// skipping the ids in `but`. Stops at the first error.
     pub fn check<E>(&self, but: &[u64], mut look: impl FnMut(u32, &[u8]) -> Result<(), E>) -> Result<(), E> {
         for (promise, place) in &self.waiting().places {
             if let Place::Here(file) = place
@@ -146,7 +150,7 @@ impl DescriptorsInFlight {
         Ok(())
     }
 
-    /// Nobody will get it.
+    /// Closes an in-flight descriptor that will never be received.
     pub fn forget(&self, installer: &Installer, promise: u64) {
         let place = self.waiting().places.remove(&promise);
         if let Some(Place::Init { .. }) = place {

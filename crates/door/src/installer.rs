@@ -1,9 +1,10 @@
-//! Giving guests descriptors of new home objects.
+//! Installs descriptors for new home objects in guests.
 //!
-//! A descriptor is an open file of the world's root, which only a process of the world may open. It is also one that the session
-//! must never hold: closing it is a request to the file door, and who dies closes everything when nobody serves the door any
-//! more. So init does it: it opens the file, under the object's handle in the hidden directory, and puts it into the process that waits in
-//! the notified call. For the same reason init changes the flags of such files.
+//! Such a descriptor is an open file on the sandbox's FUSE root, which only a process in the sandbox may
+//! open. The session must also never hold it: closing it is a FUSE request, and a dying session closes its
+//! files when its FUSE server no longer runs. So init opens the file, named after the object's handle in the
+//! hidden directory, and installs it in the process that is blocked on the seccomp notification. For the same
+//! reason, init changes the flags of such files.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -23,119 +24,124 @@ use crate::fs::home::NAMED_FROM;
 use crate::sys::seccomp::Listener;
 use crate::sys::{errno, seccomp, sockets};
 
-/// What init is asked to do, as bytes on a channel between session and init, which are the same program.
+/// A request from the session to the sandbox's init. It is sent as raw bytes, since both run the same
+/// executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Wish {
-    /// One of the constants below.
+    /// The request code, such as `INSTALL`.
     what: u32,
-    /// Number of a listener.
+    /// Id of the seccomp listener.
     listener: u32,
-    /// The waiting call.
+    /// Notification id of the blocked call.
     notification: u64,
-    /// The object's handle.
+    /// The home object's handle.
     handle: u64,
     /// The file's offset; negative for none.
     offset: i64,
     /// Open flags.
     flags: u32,
-    /// 1: the call returns the descriptor's number.
+    /// 1 if the blocked call returns the new descriptor number.
     answers: u32,
 }
 
-/// Answered by a number, or a negated errno, of four bytes.
+/// Installs a home object's descriptor in a guest. The four-byte reply is the descriptor number or a negated
+/// errno.
 const INSTALL: u32 = 1;
-/// With the listener's descriptor.
+/// Registers a seccomp listener, whose descriptor accompanies the request.
 const ADD_LISTENER: u32 = 2;
 const REMOVE_LISTENER: u32 = 3;
-/// Sets `O_DIRECT` on the file of descriptor `listener` of process `notification`, as the world knows it. Answered as [`INSTALL`].
+/// Sets `O_DIRECT` on descriptor `listener` of the process with sandbox pid `notification`. Replies like
+/// [`INSTALL`].
 const SET_DIRECT: u32 = 4;
-/// Has the kernel write out what was stored into mapped files of the connections whose bits `handle` has. Answered as [`INSTALL`].
+/// Writes back dirty mapped pages on the FUSE connections in the bit set `handle`. Replies like [`INSTALL`].
 const WRITE_OUT: u32 = 5;
 
-/// Keeps what process `notification`, as the world knows it, has as descriptor `listener`, under the number `handle`. Answered as
-/// [`INSTALL`].
+/// Holds a copy of descriptor `listener` of the process with sandbox pid `notification`, under the id
+/// `handle`. Replies like [`INSTALL`].
 const KEEP: u32 = 6;
-/// Gives what is kept under `handle` to the process that waits in a notified call; with `offset` 1 it is kept on. Answered as [`INSTALL`].
+/// Installs the descriptor held under the id `handle` in the blocked process. If `offset` is 1, init retains
+/// its copy. Replies like [`INSTALL`].
 const GIVE_KEPT: u32 = 7;
-/// Closes what is kept under `handle`.
+/// Closes the descriptor held under the id `handle`.
 const DROP_KEPT: u32 = 8;
 
-/// Opens a path, which follows with `answers` bytes, with these flags, if it is the file with inode number `handle` (and, unless `offset` is
-/// negative, of file system `offset`), and gives it to the process that waits in a notified call. Answered as [`INSTALL`].
+/// Opens the path in the next `answers` bytes with `flags`, and installs it in the blocked process. The file
+/// must have inode number `handle` and, unless `offset` is negative, device number `offset`. Replies like
+/// [`INSTALL`].
 const OPEN: u32 = 9;
 
-/// Opens object `handle`, at `offset`, and puts that into the places of descriptors of waiting processes: `answers` [`Target`]s follow.
-/// Answered by how many were replaced.
+/// Opens object `handle` at `offset` and substitutes it for descriptors of blocked processes, listed in the
+/// `answers` [`Target`]s that follow. Replies with the number replaced.
 const REPLACE: u32 = 10;
 
-/// Makes a socket over which the kernel tells of the world's sockets. Answered as [`INSTALL`], with its descriptor.
+/// Creates a `NETLINK_SOCK_DIAG` socket in the sandbox. Replies like [`INSTALL`], with the socket attached.
 const DIAGNOSE: u32 = 11;
 
-/// Has the kernel tell the file door which open file descriptor `listener` of process `notification`, as the world knows it, is of: by [asking for a lock](NAMED_FROM) with the number `handle`.
-/// Answered as [`INSTALL`].
+/// Reveals to the FUSE server which open file is behind descriptor `listener` of the process with sandbox pid
+/// `notification`, by [testing for a lock](NAMED_FROM) that encodes `handle`. Replies like [`INSTALL`].
 const NAME: u32 = 12;
 
-/// A descriptor of a process that waits in a notified call.
+/// A descriptor to replace in a process that is blocked on a seccomp notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Target {
-    /// The waiting call.
+    /// Notification id of the blocked call.
     pub notification: u64,
-    /// Number of its listener.
+    /// Id of the call's seccomp listener.
     pub listener: u32,
-    /// The descriptor.
+    /// The descriptor number to replace.
     pub number: u32,
-    /// 1: closed on `execve`.
+    /// 1 if the descriptor is close-on-exec.
     pub cloexec: u32,
-    /// Zero.
+    /// Explicit padding; always zero.
     pub padding: u32,
 }
 
-/// Open flags that matter to a guest.
+/// Open flags that are preserved when a descriptor is installed in a guest.
 const KEPT: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK | libc::O_CLOEXEC) as u32;
 
-/// The session's side.
+/// The session's client for asking the sandbox's init to install descriptors in guests.
 #[derive(Debug)]
 pub struct Installer {
-    /// To init; `None` before the world is mounted.
+    /// Connection to init; `None` until the sandbox is mounted.
     channel: Mutex<Option<UnixStream>>,
     handle_next: AtomicU64,
     listener_next: AtomicU32,
 }
 
-/// A descriptor to be given to a guest.
+/// A home object's descriptor to be installed in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gift {
-    /// Handle of the object, which the file door knows.
+    /// The object's handle, already registered with the FUSE server.
     pub handle: u64,
-    /// Its open flags; of the descriptor's only `O_CLOEXEC`.
+    /// Open flags. `O_CLOEXEC` is the only per-descriptor flag among them.
     pub flags: u32,
-    /// Where its offset is, if it has one.
+    /// The initial file offset, if the object is seekable.
     pub offset: Option<i64>,
-    /// The waiting call returns its number.
+    /// Whether the blocked call returns the new descriptor number.
     pub answers: bool,
 }
 
-/// A file of home's tree that a guest is to get.
+/// Identifies a file of home's tree to open for a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sought<'a> {
-    /// Its inode number.
+    /// The expected inode number.
     pub inode: u64,
-    /// The number that its file system has in the world, if that is known.
+    /// The expected device number inside the sandbox, if known.
     pub device: Option<u64>,
-    /// Where it should be.
+    /// The path at which the file is expected.
     pub path: &'a [u8],
 }
 
-/// What init keeps for a guest.
+/// Selects a descriptor that init holds, for installation in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kept {
-    /// Its number.
+    /// The id under which init holds the descriptor.
     pub promise: u64,
-    /// How the guest gets it.
+    /// Whether to install the descriptor as close-on-exec.
     pub cloexec: bool,
-    /// It is kept on.
+    /// Whether init retains its copy (`MSG_PEEK`).
     pub peek: bool,
 }
 
@@ -143,7 +149,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Of a session's handles the first: from a range of its own, since a guest that comes from another node has those that it was given there.
+/// Picks the start of a random handle range for this session. Ranges must differ because a migrated guest
+/// keeps the handles from its previous node.
 fn first_handle() -> u64 {
     const RANGE_BITS: u32 = 26;
     let random = RandomState::new().build_hasher().finish();
@@ -161,17 +168,17 @@ impl Default for Installer {
 }
 
 impl Installer {
-    /// Init listens at the other end of this.
+    /// Sets the connection to init.
     pub fn set_channel(&self, channel: UnixStream) {
         *lock(&self.channel) = Some(channel);
     }
 
-    /// Consecutive handles that are given to nothing else; the first of them.
+    /// Allocates `count` consecutive handles and returns the first.
     pub fn new_handles(&self, count: u64) -> u64 {
         self.handle_next.fetch_add(count, Ordering::Relaxed)
     }
 
-    /// Makes a listener known to init. Its number.
+    /// Registers a seccomp listener with init and returns its id.
     pub fn add_listener(&self, listener: OwnedFd) -> io::Result<u32> {
         let number = self.listener_next.fetch_add(1, Ordering::Relaxed);
         let wish = Wish {
@@ -185,7 +192,7 @@ impl Installer {
         Ok(number)
     }
 
-    /// Nobody waits in its calls any more.
+    /// Unregisters a seccomp listener that has no blocked calls left.
     pub fn remove_listener(&self, number: u32) {
         let wish = Wish {
             what: REMOVE_LISTENER,
@@ -193,16 +200,16 @@ impl Installer {
             ..Wish::default()
         };
         if let Some(channel) = &mut *lock(&self.channel) {
-            // Without init nothing has to be removed.
+            // If init is gone, there is nothing to remove.
             let _ = channel.write_all(wish.as_bytes());
         }
     }
 
-    /// Gives a descriptor to the process that waits in a notified call: its number there. Waits for init and the file door, not for
-    /// what these wait for.
+    /// Installs a descriptor in a process blocked on a seccomp notification, and returns its number there.
+    /// Blocks on init and the FUSE server, but not on anything that they wait for.
     ///
     /// # Errors
-    /// `EMFILE` if the process has no room, `ENOENT` if it is gone.
+    /// `EMFILE` if the process's descriptor table is full, `ENOENT` if the process is gone.
     pub fn install(&self, listener: &Listener, notification: u64, gift: Gift) -> io::Result<i32> {
         let wish = Wish {
             what: INSTALL,
@@ -227,7 +234,8 @@ impl Installer {
         .map(drop)
     }
 
-    /// Has the kernel tell the file door which open file a guest's descriptor is of ([`LockedFiles`](crate::fs::home::LockedFiles)). Waits for init and the file door.
+    /// Makes the kernel reveal to the FUSE server which open file a guest's descriptor refers to
+    /// ([`LockedFiles`](crate::fs::home::LockedFiles)). Blocks on init and the FUSE server.
     pub fn name(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
         self.ask(Wish {
             what: NAME,
@@ -239,8 +247,8 @@ impl Installer {
         .map(drop)
     }
 
-    /// Has the kernel ask the file door, on these connections, to write what was stored into mapped files so far. Waits for init and
-    /// the file door.
+    /// Makes the kernel write back dirty mapped pages on the given FUSE connections. Blocks on init and the
+    /// FUSE server.
     pub fn write_out(&self, connections: ConnectionSet) -> io::Result<()> {
         self.ask(Wish {
             what: WRITE_OUT,
@@ -250,10 +258,10 @@ impl Installer {
         .map(drop)
     }
 
-    /// Has init keep what a guest has under a number: the open file, of whatever it is. Waits for init.
+    /// Asks init to hold a copy of a guest's descriptor, of any type, under the id `promise`. Blocks on init.
     ///
     /// # Errors
-    /// `EBADF` if there is nothing under the number.
+    /// `EBADF` if the descriptor is not open.
     pub fn keep(&self, promise: u64, pid: u32, number: u32) -> io::Result<()> {
         self.ask(Wish {
             what: KEEP,
@@ -265,11 +273,11 @@ impl Installer {
         .map(drop)
     }
 
-    /// Gives what init keeps to the process that waits in a notified call: its number there. What is a way only (`O_PATH`) comes in a
-    /// socket. Waits as [`Self::install`].
+    /// Installs a descriptor held by init in a process blocked on a seccomp notification, and returns its
+    /// number there. An `O_PATH` descriptor is delivered inside a socket. Blocks like [`Self::install`].
     ///
     /// # Errors
-    /// As [`Self::install`]; it is not kept any more unless `peek` says so.
+    /// As for [`Self::install`]. Init drops its copy even on failure, unless `peek` is set.
     pub fn give_kept(&self, listener: &Listener, notification: u64, kept: Kept) -> io::Result<i32> {
         self.ask(Wish {
             what: GIVE_KEPT,
@@ -282,7 +290,7 @@ impl Installer {
         })
     }
 
-    /// Nobody will get it.
+    /// Asks init to close a held descriptor that will never be received.
     pub fn drop_kept(&self, promise: u64) {
         let wish = Wish {
             what: DROP_KEPT,
@@ -290,16 +298,17 @@ impl Installer {
             ..Wish::default()
         };
         if let Some(channel) = &mut *lock(&self.channel) {
-            // Without init nothing is kept.
+            // If init is gone, so is the descriptor.
             let _ = channel.write_all(wish.as_bytes());
         }
     }
 
-    /// Opens a directory of home's tree, or anything there as a way only (`O_PATH`), and gives it to the process that waits in a notified
-    /// call: its number there. What is a way only comes in a socket. Waits for init and home.
+    /// Opens a directory of home's tree, or any file there with `O_PATH`, and installs it in a process
+    /// blocked on a seccomp notification. Returns its number there. An `O_PATH` descriptor is delivered
+    /// inside a socket. Blocks on init and home.
     ///
     /// # Errors
-    /// `ESTALE` if the path leads to something else; as [`Self::install`].
+    /// `ESTALE` if the path leads to a different file; otherwise as for [`Self::install`].
     pub fn open(
         &self,
         listener: &Listener,
@@ -320,8 +329,8 @@ impl Installer {
         self.ask_with(wish, sought.path)
     }
 
-    /// Has descriptors be of an object of home's instead of what they were of. How many now are. Waits for init, and for the closing of
-    /// what they were of.
+    /// Redirects the `targets` descriptors to a home object, and returns how many were replaced. Blocks on
+    /// init and on closing the previous files.
     ///
     /// # Errors
     /// The object cannot be opened.
@@ -338,7 +347,7 @@ impl Installer {
             .map(|count| count as usize)
     }
 
-    /// A socket over which the kernel tells of the world's sockets (`NETLINK_SOCK_DIAG`). Waits for init.
+    /// Returns a `NETLINK_SOCK_DIAG` socket for the sandbox's network namespace. Blocks on init.
     pub fn diagnosis(&self) -> io::Result<OwnedFd> {
         let wish = Wish {
             what: DIAGNOSE,
@@ -373,14 +382,14 @@ impl Installer {
     }
 }
 
-/// Init's side.
+/// Serves the session's descriptor requests in the sandbox's init process.
 #[derive(Debug)]
 pub struct Helper {
     channel: UnixStream,
     listeners: HashMap<u32, Listener>,
-    /// A file of each FUSE connection, when they are needed.
+    /// A directory on each FUSE connection, opened on first use for `syncfs`.
     roots: Vec<OwnedFd>,
-    /// What guests pass to each other, by promise.
+    /// Descriptors in transit between guests, by placeholder id.
     kept: HashMap<u64, OwnedFd>,
 }
 
@@ -391,7 +400,7 @@ impl AsFd for Helper {
 }
 
 impl Helper {
-    /// For the session at the other end of `channel`.
+    /// Creates a helper that serves the session at the other end of `channel`.
     pub fn new(channel: UnixStream) -> Self {
         Self {
             channel,
@@ -401,7 +410,8 @@ impl Helper {
         }
     }
 
-    /// Grants the next wish. `hidden` is the directory of home objects, and `roots` has a directory of each FUSE connection.
+    /// Serves the session's next request. `hidden` is the directory of home objects, and `roots` has a
+    /// directory on each FUSE connection.
     ///
     /// # Errors
     /// The session is gone.
@@ -421,7 +431,7 @@ impl Helper {
                     Err(error) => (-errno(&error), None),
                 };
                 self.channel.write_all(&answer.to_ne_bytes())?;
-                // Nobody has to wait for this one's closing.
+                // Close after replying, so that the session does not wait for the close.
                 drop(file);
             }
             (SET_DIRECT, _) => {
@@ -508,7 +518,7 @@ impl Helper {
         Ok(())
     }
 
-    /// How many were replaced.
+    /// Replaces each target descriptor with `file`. Returns the number replaced.
     fn replace(&self, targets: &[Target], file: &OwnedFd) -> i32 {
         let replaced = targets.iter().filter(|target| {
             let listener = self.listeners.get(&target.listener);
@@ -539,14 +549,14 @@ impl Helper {
             .ok_or(io::ErrorKind::NotFound)?;
         let flags = OFlags::from_bits_retain(wish.flags) | OFlags::CLOEXEC;
         let only_path = flags.contains(OFlags::PATH);
-        // Nothing that waits for a partner, or acts by being opened.
+        // Avoid files whose `open` blocks or has side effects, such as FIFOs and devices.
         let flags = flags
             | if only_path {
                 OFlags::empty()
             } else {
                 OFlags::DIRECTORY
             };
-        // The name of an open file leads over no links. Those of `/proc` would lead out of the world.
+        // The path of an open file contains no symlinks, and `/proc` links could lead out of the sandbox.
         let file = rustix::fs::openat2(
             rustix::fs::CWD,
             path,
@@ -573,7 +583,7 @@ impl Helper {
     }
 }
 
-/// A socket over which the kernel tells of those in this process's network namespace.
+/// Creates a `NETLINK_SOCK_DIAG` socket for this process's network namespace.
 pub fn diagnosis() -> io::Result<OwnedFd> {
     Ok(rustix::net::socket_with(
         AddressFamily::NETLINK,
@@ -583,7 +593,7 @@ pub fn diagnosis() -> io::Result<OwnedFd> {
     )?)
 }
 
-/// Opens an object of home's under its handle.
+/// Opens the file in the hidden directory that represents a home object.
 fn open_object(wish: &Wish, hidden: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OFlags::from_bits_retain(wish.flags) | OFlags::CLOEXEC;
     let file = rustix::fs::openat(hidden, wish.handle.to_string(), flags, Mode::empty())?;
@@ -593,7 +603,8 @@ fn open_object(wish: &Wish, hidden: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// Gives a file to the process that waits in a call. The kernel gives no way to a file in this manner; it goes in a socket.
+/// Installs a file in a blocked process. Seccomp cannot install `O_PATH` descriptors, so those are delivered
+/// inside a socket.
 fn give(listener: &Listener, wish: &Wish, file: &OwnedFd, only_path: bool) -> io::Result<i32> {
     let cloexec = wish.flags & libc::O_CLOEXEC as u32 != 0;
     if only_path {

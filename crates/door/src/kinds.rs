@@ -1,4 +1,5 @@
-//! Calls on home's objects that the node's kernel would answer wrongly: to it they are files of a FUSE file system, whatever they are.
+//! Calls on home objects that the node's kernel would answer incorrectly, because it sees every such object
+//! as a FUSE file.
 
 use std::sync::Arc;
 
@@ -16,19 +17,20 @@ use crate::fs::mapped;
 use crate::sys::memory;
 use crate::sys::seccomp::Answer;
 
-/// Whether a descriptor was opened with `O_PATH`: to most calls it is none.
+/// Returns whether a descriptor was opened with `O_PATH`, which makes it invalid for most calls.
 fn is_path(tid: i32, number: u32) -> bool {
     look_up(tid, number).is_some_and(|descriptor| descriptor.flags & libc::O_PATH as u64 != 0)
 }
 
 impl Door {
-    /// Whether a descriptor is one of a home object without offsets.
+    /// Returns whether a descriptor refers to a non-seekable home object.
     fn is_stream(&self, tid: i32, number: u64) -> bool {
         let handle = self.home_handle(tid, number as u32);
         handle.is_some_and(|handle| !self.doors.mount.files.handles.is_seekable(handle))
     }
 
-    /// `accept`: before a connection is taken that could not be given back, there is room for it.
+    /// Checks for a free descriptor slot before forwarding `accept`, because an accepted connection cannot be
+    /// put back.
     pub(super) fn accept(&self, call: &Notified) -> Result<Option<Verdict>, i32> {
         let is_homes = self.home_handle(call.tid, call.arguments[0] as u32).is_some();
         match is_homes && !has_room(call.tid) {
@@ -37,7 +39,7 @@ impl Door {
         }
     }
 
-    /// `epoll_ctl` that adds or changes.
+    /// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
     pub(super) fn watch_readiness(&self, call: &Notified) -> Result<Verdict, i32> {
         let (tid, arguments) = (call.tid, call.arguments);
         let number = arguments[2] as u32;
@@ -58,7 +60,7 @@ impl Door {
         Ok(EXECUTE)
     }
 
-    /// `copy_file_range`, which only files have.
+    /// Handles `copy_file_range`, which is valid only for regular files.
     pub(super) fn copy_range(&self, call: &Notified) -> Result<Verdict, i32> {
         match self.is_stream(call.tid, call.arguments[0]) || self.is_stream(call.tid, call.arguments[2]) {
             true => Err(libc::EINVAL),
@@ -103,7 +105,7 @@ impl Door {
         )
     }
 
-    /// `mmap` of a file.
+    /// Handles `mmap` of a file or with `MAP_LOCKED`.
     pub(super) fn map(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let (tid, flags, number) = (call.tid, call.arguments[3] as i32, call.arguments[4]);
         if flags & libc::MAP_LOCKED != 0
@@ -117,7 +119,7 @@ impl Door {
         let is_writable = look_up(tid, number as u32)
             .is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
         if is_writable {
-            // One without offsets is none by now.
+            // Non-seekable objects were rejected above.
             mapped::note(&self.doors.mount, call.pid, self.home_handle(tid, number as u32));
         }
         if let Some(verdict) = self.map_at_home(call) {
@@ -153,7 +155,8 @@ impl Door {
         )
     }
 
-    /// `fcntl` that duplicates a descriptor, sets its object's flags, or is about who gets its signals.
+    /// Handles the `fcntl` commands that duplicate a descriptor, set status flags or control signal-driven
+    /// I/O.
     pub(super) fn control_file(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let [number, command, flags, ..] = call.arguments;
         if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
@@ -194,7 +197,7 @@ impl Door {
         }
     }
 
-    /// `ioctl` that the file door cannot have.
+    /// Handles `ioctl` requests that cannot go through FUSE.
     pub(super) fn control_device(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let (notification, tid, arguments) = (call.notification, call.tid, call.arguments);
         let request = arguments[1] as u32;
@@ -205,7 +208,7 @@ impl Door {
             Some((handle, descriptor)) => {
                 self.control(notification, call.who(), handle, &descriptor, &arguments)
             }
-            // FUSE would take its argument for an address.
+            // FUSE would treat the argument as a pointer.
             None if request == libc::TIOCSIG as u32 => match look_up(tid, arguments[0] as u32) {
                 Some(_) => Err(libc::ENOTTY),
                 None => Err(libc::EBADF),

@@ -1,13 +1,14 @@
-//! The notify door: system calls that the filter sends to the session instead of having them executed.
+//! The syscall supervisor: handles the system calls that the seccomp filter redirects to the session.
 //!
-//! * [`notify`]: takes the calls of a job's processes; `handlers` leads from there to what knows a call.
-//! * [`calls`], `forward` and `forwarded`: calls that home makes, and its answers.
-//! * [`waits`] and [`families`]: who is whose child, and waiting for children.
-//! * [`sockets`]: messages, the descriptors in them, and what becomes home's with them.
-//! * [`installer`]: gives guests descriptors of home objects.
-//! * [`circuits`]: messages of guests that do not pass home.
-//! * [`segments`]: numbers of System V shared memory.
-//! * [`Doors`]: what all of them share. `mounted` and `traced` are what the file door ([`afield_mount`]) and the tracer ([`afield_trace`]) need of it.
+//! * [`notify`]: receives the calls of a job's processes; `handlers` dispatches them.
+//! * [`calls`], `forward` and `forwarded`: calls executed at home, and their replies.
+//! * [`waits`] and [`families`]: the process tree, and waiting for children.
+//! * [`sockets`]: socket messages, descriptor passing, and moving passed objects to home.
+//! * [`installer`]: installs descriptors of home objects in guests.
+//! * [`circuits`]: mailbox messages that bypass home.
+//! * [`segments`]: System V shared memory ids.
+//! * [`Doors`]: the shared state. `mounted` and `traced` expose it to the FUSE server ([`afield_mount`]) and
+//!   the tracer ([`afield_trace`]).
 
 mod affinity;
 mod attaching;

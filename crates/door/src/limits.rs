@@ -1,5 +1,5 @@
-//! Limits of processes. The one on the size of files (`RLIMIT_FSIZE`) is the deputy's, which home's kernel judges and shows, and of which the
-//! node's kernel has what is in force (see [`crate::trace`]).
+//! Resource limits. `RLIMIT_FSIZE` belongs to the deputy: home's kernel validates and reports it, and the
+//! node's kernel gets only the effective value (see [`crate::trace`]).
 
 use std::sync::Arc;
 
@@ -14,16 +14,16 @@ use crate::forwarded::{Call, Reply, Then};
 use crate::sys::{errno, memory};
 use crate::trace::{Answered, Order};
 
-/// A new limit for files.
+/// A new `RLIMIT_FSIZE` value.
 #[derive(Debug, Clone, Copy)]
 struct FileLimit {
-    /// Whose, by home pid.
+    /// Home pid of the target process.
     process: u32,
-    /// The soft limit.
+    /// The soft limit, in bytes.
     soft: u64,
 }
 
-/// The limit that a call sets, if it sets one.
+/// Returns the `RLIMIT_FSIZE` value that a call sets, if any.
 fn of_files(call: &Notified) -> Result<Option<FileLimit>, i32> {
     let Notified {
         tid,
@@ -48,11 +48,11 @@ fn of_files(call: &Notified) -> Result<Option<FileLimit>, i32> {
 }
 
 impl Door {
-    /// `getrlimit`, `setrlimit`, `prlimit64`, where home has a part in them.
+    /// Handles the `getrlimit`, `setrlimit` and `prlimit64` calls that involve home.
     pub(super) fn limit(&mut self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
         threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
         if let Some(limit) = of_files(call)? {
-            // Set at home, and if home's kernel allows it on the node.
+            // Set the limit at home first, and on the node only if that succeeds.
             let go_on = move |doors: &Arc<Doors>, call: Call, reply: Reply| finish(doors, call, reply, limit);
             return self.forward_on(call, Then::Continue(Box::new(go_on))).map(Some);
         }
@@ -62,7 +62,8 @@ impl Door {
         self.known(call)
     }
 
-    /// Limits of a guest are its node's kernel's to hold, but for those that concern what is at home.
+    /// Returns whether a `prlimit64` call targets a guest and a resource that the node's kernel enforces,
+    /// rather than home's.
     fn is_limit_of_guest(&self, arguments: &[u64; 6]) -> bool {
         let at_home = syscalls::HOME_LIMITS.contains(&(arguments[1] as u32));
         !at_home && self.doors.mount.guests.process(arguments[0] as u32).is_some()
@@ -74,7 +75,7 @@ fn finish(doors: &Arc<Doors>, call: Call, mut reply: Reply, limit: FileLimit) {
         return settle(doors, call, &reply);
     }
     if let Err(errno) = write_outputs(&call, &reply.data) {
-        // It is set all the same.
+        // The limit takes effect despite the error.
         reply.result = -i64::from(errno);
     }
     doors.tracer.give(Order::LimitFiles {

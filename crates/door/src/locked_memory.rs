@@ -1,5 +1,6 @@
-//! `mlock` beyond `RLIMIT_MEMLOCK`. A process that may do that at home (`CAP_IPC_LOCK`) may not in a world, whose capabilities do not hold
-//! outside: so the guest goes home for it. If it has to stay, a node that runs as root lifts the limit.
+//! `mlock` beyond `RLIMIT_MEMLOCK`. `CAP_IPC_LOCK` permits this at home, but has no effect in the sandbox's
+//! user namespace, so the guest migrates home. If it cannot migrate, a node that runs as root lifts the
+//! limit.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::guests::status::limits_of;
 use crate::sys::credentials;
 
 impl Door {
-    /// `mlock` and the like, and mapping what is to be locked.
+    /// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.
     pub(super) fn lock_memory(&self, call: &Notified) -> Result<Verdict, i32> {
         if !self.doors.mount.files.home.is_privileged() || !exceeds_limit(call) {
             return Ok(EXECUTE);
@@ -25,7 +26,7 @@ impl Door {
             if has_to_stay && let Err(error) = credentials::lift_memory_limit(call.tid) {
                 debug!("locking memory of {}: {error}", call.pid);
             }
-            // The kernel here says what comes of it.
+            // The node's kernel determines the result.
             if reply.result != -i64::from(libc::EINTR) {
                 call.then = Then::Execute;
                 reply.result = 0;
@@ -37,7 +38,7 @@ impl Door {
     }
 }
 
-/// Whether it would lock more than it may, or might later.
+/// Returns whether a call would exceed `RLIMIT_MEMLOCK`, now or later through `MCL_FUTURE`.
 fn exceeds_limit(call: &Notified) -> bool {
     let limits = limits_of(call.tid).unwrap_or_default();
     let limit = limits

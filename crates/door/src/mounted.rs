@@ -1,4 +1,4 @@
-//! The session as the file door sees it ([`afield_mount::session`]).
+//! Implements the session interface that the FUSE server uses ([`afield_mount::session`]).
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -9,7 +9,8 @@ use afield_mount::session::{MemoryTask, Order as FileOrder, Session};
 
 use crate::{Doors, circuits};
 
-/// A session that ends does nothing more for its file door.
+/// The FUSE server's weak reference to the syscall supervisor. Its methods do nothing once the session is
+/// shutting down.
 #[derive(Debug)]
 pub struct Around(pub Weak<Doors>);
 
@@ -18,7 +19,8 @@ impl Session for Around {
         let Some(doors) = self.0.upgrade() else {
             return;
         };
-        // The tracer waits for the call of a guest that it leads, and cannot answer it. Such a guest does not get back to its program.
+        // The tracer cannot reply while it waits for a call that it injected into the guest. Such a guest
+        // does not return to its own code.
         let is_led = |tid: i32| {
             doors
                 .mount

@@ -1,12 +1,15 @@
-//! The notify door: calls that the filter sends here instead of executing them.
+//! The syscall supervisor's main loop, which receives the calls that the seccomp filter intercepts.
 //!
-//! The filter returns `SECCOMP_RET_USER_NOTIF` (with `WAIT_KILLABLE_RECV`) for calls of class `Home`, and for calls of class `Never`, which
-//! fail here with the errno of the table after the user has been told once (`afield run -v`).
+//! The filter returns `SECCOMP_RET_USER_NOTIF` (with `WAIT_KILLABLE_RECV`) for calls of class `Home` and of
+//! class `Never`. The latter fail with the errno from the syscall table and are reported to the user once
+//! (`afield run -v`).
 //!
-//! Some calls about files come here too, because the node's kernel refuses them to everybody in a world or answers them wrongly before it asks
-//! the file door: attributes `trusted.*` and access lists, setting `security.*`, making devices, and file flags (`chattr +i`). The deputy makes
-//! them, by the path that the guest gives or that its descriptor has; home's kernel decides whether they are allowed. In a world that does not
-//! map home's root, the node's kernel would not show a file's capabilities, so they are read this way as well.
+//! Some file calls are intercepted too, because inside the sandbox the node's kernel rejects them or answers
+//! them incorrectly without asking the FUSE server: `trusted.*` attributes and ACLs, setting `security.*`,
+//! creating devices, and setting file flags (`chattr +i`). The deputy executes these on the path that the
+//! guest passed or that its descriptor refers to, and home's kernel checks permissions. File capabilities are
+//! also read this way if the sandbox does not map home's root user, because the node's kernel would hide
+//! them.
 
 use std::collections::HashSet;
 use std::io;
@@ -25,7 +28,7 @@ use crate::sys::seccomp::{ARCH_X86_64, Answer, Listener, Notification, Received}
 use crate::trace::Waiting;
 use afield_mount::session::start as start_thread;
 
-/// Serves the listener of a job on a thread of its own, until no process has its filter any more.
+/// Spawns a thread that serves a job's seccomp listener until no process uses the filter.
 pub fn start(doors: &Arc<Doors>, listener: Listener, is_spread: bool) -> io::Result<()> {
     let door = Door {
         doors: Arc::clone(doors),
@@ -41,18 +44,18 @@ pub(super) struct Door {
     pub(super) listener: Arc<Listener>,
     /// The guests below this filter belong to a spread job.
     pub(super) is_spread: bool,
-    /// Calls that the user has been told of.
+    /// Numbers of unsupported calls already reported to the user.
     reported: HashSet<u32>,
 }
 
-/// What to do with a notified call at once.
+/// The immediate outcome of handling an intercepted call.
 pub(super) enum Verdict {
     Answer(Answer),
-    /// Home answers later.
+    /// The call is answered later, usually when home replies.
     Later,
 }
 
-/// Home has been asked, or could not be.
+/// Converts the result of sending a call to home into a verdict.
 pub(super) fn later(asked: Result<(), Unsent>) -> Result<Verdict, i32> {
     asked.map(|()| Verdict::Later).map_err(|unsent| unsent.errno)
 }
@@ -81,14 +84,14 @@ impl Door {
             if self.doors.mount.guests.is_new_thread_injected(tid) {
                 return self.answer(notification.id, Answer::Continue);
             }
-            // It has been killed in between.
+            // The thread was killed in the meantime.
             return self.answer(notification.id, Answer::Result(-i64::from(libc::ESRCH)));
         };
         if self.doors.mount.guests.is_injected(pid) {
-            // The tracer has it make this call, while it is being moved.
+            // The tracer injected this call while migrating the guest.
             return self.answer(notification.id, Answer::Continue);
         }
-        // Whoever is told something by this call sees what was stored before it.
+        // Any process that observes this call must also see the guest's earlier stores to mapped files.
         if self.doors.mount.files.mapped.is_active() && notification.number as u32 != nr::MMAP {
             mapped::flush(&self.doors.mount, Some(pid));
         }
@@ -101,7 +104,7 @@ impl Door {
         }
     }
 
-    /// Has a call decided again when what it wants to read of a connection has come.
+    /// Parks a call and dispatches it again once the connection's read-ahead data has arrived.
     pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
         let (listener, notification) = (Arc::clone(&self.listener), *notification);
         let doors = Arc::clone(&self.doors);
@@ -113,7 +116,7 @@ impl Door {
                 is_spread,
                 reported: HashSet::new(),
             };
-            // Only who has been killed waits no longer.
+            // The notification is invalid only if the thread was killed.
             if door.listener.is_waiting(notification.id) {
                 door.notified(&notification);
             }
@@ -137,7 +140,7 @@ impl Door {
         if number == SEEK_AT_HOME {
             return self.seek(notification, tid, pid);
         }
-        // What the tracer has made of a call of this number.
+        // The tracer rewrites `readlink` and `readlinkat` to these pseudo call numbers.
         for (at_home, number) in [
             (READLINK_AT_HOME, nr::READLINK),
             (READLINKAT_AT_HOME, nr::READLINKAT),
@@ -156,7 +159,7 @@ impl Door {
                 listener: Arc::clone(&self.listener),
                 notification: notification.id,
             };
-            // A guest may make any call.
+            // A guest can use this call number itself, without the tracer having injected it.
             return match self.doors.tracer.arrived(waiting) {
                 true => Ok(Verdict::Later),
                 false => Err(libc::ENOSYS),
@@ -171,7 +174,7 @@ impl Door {
         })
     }
 
-    /// Tells the user once that a call is not possible.
+    /// Reports an unsupported system call to the user, once per call number.
     pub(super) fn report(&mut self, pid: u32, call: u32, errno: i32) {
         if self.reported.insert(call)
             && let Err(error) = self.doors.mount.home.unsupported(pid, call, errno)
@@ -180,7 +183,8 @@ impl Door {
         }
     }
 
-    /// The handle of the home object behind a guest's descriptor: what most calls need to know of it, at a smaller cost.
+    /// Returns the handle of the home object behind a guest's descriptor. Cheaper than `home_object`, and
+    /// sufficient for most calls.
     pub(super) fn home_handle(&self, tid: i32, number: u32) -> Option<u64> {
         match shown(tid, number)? {
             Shown::Handle(handle) => Some(handle),
@@ -189,7 +193,7 @@ impl Door {
         }
     }
 
-    /// The home object behind a guest's descriptor.
+    /// Returns the handle and descriptor state of the home object behind a guest's descriptor.
     pub(super) fn home_object(&self, tid: i32, number: u32) -> Option<(u64, Descriptor)> {
         let descriptor = look_up(tid, number)?;
         if descriptor.inode & (HANDLE | SPECIAL) == 0 {

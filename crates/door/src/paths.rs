@@ -1,4 +1,4 @@
-//! Calls that tell of names: links in `/proc`, extended attributes of home objects, the working directory.
+//! Path-related calls: links in `/proc`, extended attributes, and the working directory.
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStringExt;
@@ -22,15 +22,15 @@ use crate::sys::seccomp::{Answer, Notification};
 use crate::sys::{errno, memory};
 use crate::trace::{Order, Task, Watch};
 
-/// Directories that are the node's, mounted over home's.
+/// Directories of the node that are mounted over home's in the sandbox.
 pub const NODE_DIRECTORIES: [&str; 3] = [
     "/sys/devices/system/cpu",
     "/sys/devices/system/node",
     "/proc/sysvipc",
 ];
 
-/// The path by which the deputy finds what a guest names by a directory's descriptor and a path from there, or without a path by a
-/// descriptor. `None` for what is the node's own, and what has no name any more.
+/// Resolves a guest's directory descriptor and path to a path that the deputy can use. An empty path means
+/// the descriptor itself. Returns `None` for node-local and unlinked files.
 fn deputys_path(tid: i32, directory: u32, path: Vec<u8>) -> Option<Vec<u8>> {
     let base = match directory as i32 {
         _ if path.starts_with(b"/") => None,
@@ -42,7 +42,7 @@ fn deputys_path(tid: i32, directory: u32, path: Vec<u8>) -> Option<Vec<u8>> {
         Some(base) => {
             let read = |entry: &str| std::fs::read_link(format!("/proc/{tid}/{entry}")).ok();
             let (root, link) = (read("root")?, read(&base)?);
-            // The deputy's root directory is the guest's.
+            // The deputy has the same root directory as the guest.
             let inside = link.strip_prefix(root).ok()?;
             let link = std::path::Path::new("/").join(inside).into_os_string().into_vec();
             match path.is_empty() {
@@ -61,16 +61,17 @@ fn deputys_path(tid: i32, directory: u32, path: Vec<u8>) -> Option<Vec<u8>> {
     {
         return None;
     }
-    // The deputy is in the guest's working directory.
+    // The deputy has the same working directory as the guest.
     let is_relative = directory as i32 == libc::AT_FDCWD && !path.is_empty();
     Some(if is_relative { path } else { whole })
 }
 
-/// The address of a UNIX socket by a path that leads through one of the caller's descriptors (`/proc/self/fd/3/name`): of the
-/// descriptors of that number the deputy's is another. `None` for other addresses, and where the name does not fit into one.
+/// Rewrites a UNIX socket address that goes through a descriptor of the caller (`/proc/self/fd/3/name`),
+/// because the deputy's descriptor numbers differ. Returns `None` for other addresses, or if the resolved
+/// path is too long.
 ///
 /// # Errors
-/// `ENOTDIR` if it is not a file's.
+/// `ENOTDIR` if the descriptor does not refer to a file in home's tree.
 pub(super) fn socket_name(tid: i32, address: &[u8]) -> Result<Option<Vec<u8>>, i32> {
     let Some((number, rest)) = through_descriptor(address) else {
         return Ok(None);
@@ -87,7 +88,8 @@ pub(super) fn socket_name(tid: i32, address: &[u8]) -> Result<Option<Vec<u8>>, i
     Ok((name.len() <= size_of::<libc::sockaddr_un>()).then_some(name))
 }
 
-/// The descriptor through which the path in an address leads, and the rest of the path from the slash on.
+/// Splits a socket address such as `/proc/self/fd/3/name` into the descriptor number and the remaining path,
+/// including its leading slash.
 fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
     let path = address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes())?;
     let path = path.split(|&byte| byte == 0).next()?;
@@ -99,8 +101,9 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 impl Door {
-    /// A link in `/proc/PID/fd` to a home object shows what it shows at home. `found`: the kernel has read the link already, and it is one
-    /// of these, so the call is none that the kernel knows.
+    /// Handles `readlink` on `/proc/PID/fd`, so that home objects show the same target as at home. `found`
+    /// means that the kernel has already read such a link and the tracer reissued the call under a pseudo
+    /// number, which the kernel cannot execute.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,
@@ -113,7 +116,7 @@ impl Door {
             nr::READLINK => [libc::AT_FDCWD as u64, arguments[0], arguments[1], arguments[2]],
             _ => [arguments[0], arguments[1], arguments[2], arguments[3]],
         };
-        // What is wrong with the call, the kernel says best.
+        // Let the kernel produce the error for an invalid call.
         let execute = match found {
             true => Err(libc::ENOENT),
             false => Ok(Verdict::Answer(Answer::Continue)),
@@ -139,13 +142,13 @@ impl Door {
                 Restart::Always,
                 None,
             );
-            // Its owner's deputy has it.
+            // The object is held by the deputy of the descriptor's owner.
             let what = (0, 0, size);
             let send =
                 |id| handles::send_operation(&self.doors.mount, id, owner, HandleOp::Name, handle, what);
             return later(self.doors.begin(call, false, send));
         }
-        // What is in the world's own `/proc` shows the name by which it was opened.
+        // Files in the sandbox's own `/proc` must show the path by which they were opened.
         let hidden = format!("/{HIDDEN_DIRECTORY}");
         let target = std::fs::read_link(format!("/proc/{place}/fd/{descriptor}")).ok();
         let Some(target) = target.map(|target| target.into_os_string().into_vec()) else {
@@ -161,7 +164,8 @@ impl Door {
         Ok(Verdict::Answer(Answer::Result(shown.len() as i64)))
     }
 
-    /// A working directory in which links are descriptors: those that are read there are looked at from now on.
+    /// Handles `fchdir`. If the directory is in the sandbox's `/proc`, where links can name descriptors,
+    /// starts intercepting the guest's `readlink` calls.
     pub(super) fn enter(&self, notification: &Notification, tid: i32) -> Verdict {
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", notification.arguments[0] as u32));
         let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
@@ -182,8 +186,8 @@ impl Door {
         Verdict::Later
     }
 
-    /// Extended attributes for which the node's kernel does not ask the file door: the deputy reads and sets them, by the path that
-    /// the guest gives or that its descriptor has.
+    /// Forwards calls on extended attributes that the node's kernel would not pass to the FUSE server. The
+    /// deputy uses the guest's path, or the path of its descriptor.
     pub(super) fn attribute(
         &mut self,
         notification: &Notification,
@@ -204,7 +208,8 @@ impl Door {
         let path = match by_descriptor {
             true => deputys_path(tid, arguments[0] as u32, vec![]),
             false => match memory::read_string(tid, arguments[0], libc::PATH_MAX as usize - 1) {
-                // It is the working directory to `deputys_path`, and nothing to the kernel.
+                // `deputys_path` would take an empty path for the working directory, but the kernel rejects
+                // it.
                 Ok(path) if path.is_empty() => return Err(libc::ENOENT),
                 Ok(path) => deputys_path(tid, libc::AT_FDCWD as u32, path),
                 Err(error) => return Err(errno(&error)),
@@ -227,11 +232,11 @@ impl Door {
         }
     }
 
-    /// The node to which a path leads, if its access list is asked for and the node is known, or zero. Whoever lists a directory asks for each file's, so
-    /// home then says which others have none.
+    /// For an ACL query, returns the cached inode of `path`, or zero. Directory listings query every file's
+    /// ACL, so home uses the inode to report which sibling files have none.
     ///
     /// # Errors
-    /// What home has said of this file.
+    /// The cached errno, if home has already reported that the file lacks this ACL.
     fn listed(&self, tid: i32, path: &Option<Vec<u8>>, name: u64) -> Result<u64, i32> {
         let coherent = &self.doors.mount.files.coherent;
         let name = memory::read_string(tid, name, 255).unwrap_or_default();
@@ -252,22 +257,22 @@ impl Door {
         }
     }
 
-    /// Whether an extended attribute is the deputy's to get, set or remove.
+    /// Returns whether a call on the extended attribute `name` must be executed by the deputy.
     fn is_deputys(&self, tid: i32, number: u32, name: u64) -> bool {
         let name = memory::read_string(tid, name, 255).unwrap_or_default();
         let gets = matches!(number, nr::GETXATTR | nr::LGETXATTR);
         if name.starts_with(b"system.posix_acl_") || name.starts_with(b"trusted.") {
             true
         } else if gets {
-            // The kernel shows a file's capabilities as those of a world that knows home's root.
+            // The kernel shows file capabilities correctly only if the sandbox maps home's root user.
             name == b"security.capability" && self.doors.mount.files.home.owners().is_some()
         } else {
             name.starts_with(b"security.")
         }
     }
 
-    /// The calls about extended attributes that take a directory, flags and a structure. It has the value's address, its size and
-    /// how it is to be set.
+    /// Handles `getxattrat`, `setxattrat` and `removexattrat`. Their `struct xattr_args` holds the value's
+    /// address, its size and the flags.
     pub(super) fn attribute_at(
         &mut self,
         notification: &Notification,
@@ -292,7 +297,7 @@ impl Door {
             return Ok(EXECUTE);
         }
         let mut value = [0; 16];
-        // What is wrong with the call, the kernel says best.
+        // Let the kernel produce the error for an invalid call.
         if number != nr::REMOVEXATTRAT
             && (size != value.len() as u64 || memory::read(tid, structure, &mut value).is_err())
         {
@@ -317,7 +322,7 @@ impl Door {
         self.forward_named(notification, (tid, pid), by_path, call, Some(path), Then::Answer)
     }
 
-    /// `mknod` and `mknodat` of a device: no world's user may make one.
+    /// Forwards `mknod` and `mknodat` of a device, which no user in the sandbox may create.
     pub(super) fn make_device(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let Notified {
             notification,
@@ -342,8 +347,8 @@ impl Door {
         }
     }
 
-    /// A change of owner in a world that knows one: to itself the node's kernel can do it, to others only a privileged
-    /// home user could.
+    /// Handles `chown` in a sandbox that maps a single user. The node's kernel can change the owner to that
+    /// user. Other owners would need a privileged home user, and fail with `EPERM`.
     pub(super) fn change_owner(&mut self, call: &Notified) -> Result<Verdict, i32> {
         let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
         let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
@@ -355,7 +360,8 @@ impl Door {
         Err(libc::EPERM)
     }
 
-    /// `ioctl` that sets the flags of a file: no world's user may make one immutable, or change one that is.
+    /// Forwards an `ioctl` that sets file flags, because no user in the sandbox may make a file immutable or
+    /// change an immutable file.
     pub(super) fn set_file_flags(
         &mut self,
         notification: &Notification,
@@ -373,7 +379,8 @@ impl Door {
         }
     }
 
-    /// `getcwd`: the deputy's, unless the guest is in one of the few places that are the node's.
+    /// Handles `getcwd`. The result is the deputy's working directory, unless the guest is in a node-local
+    /// directory.
     pub(super) fn working_directory(
         &mut self,
         notification: &Notification,
@@ -411,17 +418,18 @@ impl Door {
             memory::write(tid, arguments[0], &name).map_err(|error| errno(&error))?;
             return Ok(Verdict::Answer(Answer::Result(name.len() as i64)));
         }
-        // There is no longer answer, and the length is a whole register.
+        // The result never exceeds `PATH_MAX`, but the size argument can be any 64-bit value.
         arguments[1] = arguments[1].min(libc::PATH_MAX as u64);
         self.forward(notification, tid, pid, nr::GETCWD, arguments, Then::Answer)
     }
 
-    /// The name of a thread's working directory, with a NUL, if home says of all names in it when they do not lead there any more. `path`: what
-    /// the node's kernel calls it, which may have been renamed or removed since.
+    /// Returns a thread's working directory, NUL-terminated, if every component is cached and covered by
+    /// home's invalidations. `path` is the name according to the node's kernel, which may be stale after a
+    /// rename or removal.
     fn relied_on(&self, tid: i32, path: &[u8]) -> Option<Vec<u8>> {
         let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
         let (mount, node) = fuse_node(&place("cwd")?)?;
-        // Of who has another root, only home knows what is in it.
+        // After `chroot`, only home can resolve the path.
         let (_, root) = fuse_node(&place("root")?)?;
         let files = &self.doors.mount.files;
         let leads_there =
@@ -429,8 +437,8 @@ impl Door {
         leads_there.then(|| [path, b"\0"].concat())
     }
 
-    /// The first thread and the pid of a guest whose descriptors a thread may look at, which the kernel lets those of the
-    /// same user do.
+    /// Returns the leader thread and home pid of guest `pid` if thread `tid` may inspect its descriptors,
+    /// which requires the same user.
     pub(super) fn readable_guest(&self, tid: i32, pid: u32) -> Option<(i32, u32)> {
         let (leader, owner) = self.doors.mount.guests.find_inner(pid)?;
         let user = |tid: i32| {

@@ -1,4 +1,4 @@
-//! `PR_SET_NAME`, and questions about processes that home has answered before.
+//! `PR_SET_NAME`, and process queries that are answered from cached replies.
 
 use afield_abi::syscalls::nr;
 use afield_mount::facts::Question;
@@ -11,15 +11,15 @@ use crate::forwarded::Then;
 use crate::sys::seccomp::Answer;
 use crate::sys::{errno, memory};
 
-/// Longest name of a thread.
+/// Maximum length of a thread name, excluding the NUL.
 const NAME_BYTES_MAX: usize = 15;
 
 impl Door {
-    /// The answer to a question about a process, if home has given it and would say the same again.
+    /// Answers a query about a process from the cache, if home's earlier reply is still valid.
     pub(super) fn known(&self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
         threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
         let (tid, pid) = call.who();
-        // Of a deputy's end the node hears ahead of all that others at home say of it.
+        // The node learns of a deputy's exit before any other message from home can reveal it.
         if call.number == nr::GETPPID
             && let Some(parent) = self.doors.families.lock().living_parent_of(pid)
         {
@@ -37,11 +37,11 @@ impl Door {
         Ok(Some(Verdict::Answer(Answer::Result(said.result))))
     }
 
-    /// `prctl`, as far as it is not the node's kernel's alone.
+    /// Handles the `prctl` options that the node's kernel cannot handle alone.
     pub(super) fn control_process(&mut self, call: &Notified) -> Result<Option<Verdict>, i32> {
         match call.arguments[0] as i32 {
             libc::PR_SET_CHILD_SUBREAPER => {
-                // It may get others' children.
+                // A subreaper may adopt children that the node does not track.
                 waits::leave(&self.doors, call.pid);
                 Ok(None)
             }
@@ -57,7 +57,7 @@ impl Door {
         }
     }
 
-    /// `prctl(PR_SET_NAME)`: the deputy is called as the guest's first thread is.
+    /// Handles `prctl(PR_SET_NAME)`, giving the deputy the name of the guest's main thread.
     fn set_name(&self, call: &Notified) -> Result<Verdict, i32> {
         let (tid, pid) = call.who();
         if self.doors.mount.guests.leader_of(pid) == Some(tid) {

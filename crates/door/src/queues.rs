@@ -1,5 +1,6 @@
-//! `mq_notify` with `SIGEV_THREAD`: the C library hears of messages by a netlink socket, which has to be of the kernel that has the queue.
-//! The program's socket is home's, so it gets one of the node's in its place.
+//! `mq_notify` with `SIGEV_THREAD`. The C library receives notifications on a netlink socket, which must
+//! belong to the same kernel as the queue. The guest's socket lives at home, so it is replaced with a
+//! node-local socket.
 
 use std::os::fd::AsFd;
 
@@ -11,9 +12,9 @@ use super::notify::{Door, Verdict};
 use crate::sys::{errno, memory};
 
 impl Door {
-    /// A guest wants to hear when a message comes.
+    /// Handles `mq_notify`, replacing the netlink socket that `SIGEV_THREAD` uses with a node-local socket.
     pub(super) fn notify_of_message(&self, call: &Notified) -> Result<Verdict, i32> {
-        /// The beginning of `struct sigevent`: value, signal or socket, and how.
+        /// Size of the leading fields of `struct sigevent`: value, signal or socket, and notification method.
         const EVENT_BYTES: usize = 16;
         let place = call.arguments[1];
         if place == 0 {
@@ -50,7 +51,7 @@ impl Door {
             number,
         );
         replaced.map_err(|error| errno(&error))?;
-        // The library's thread may wait for home already. It makes its call again, on the socket that is there now.
+        // The C library's helper thread may already be blocked at home. Restart its call on the new socket.
         self.doors
             .interrupt_calls(|waiting| waiting.object == Some(handle));
         Ok(EXECUTE)

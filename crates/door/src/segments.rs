@@ -1,8 +1,9 @@
-//! Numbers of System V shared memory.
+//! System V shared memory ids.
 //!
-//! A display client tells its server the number of a segment. Guests have segments of their own, which a server at home cannot have; it
-//! finds none by such a number, and the client sends its pictures instead, as it does to a server on another machine. Kernels count such numbers from 0,
-//! though, so the server would find another program's. Here they are random ones, so many that home has none of them.
+//! An X11 client sends its server the id of a segment. A guest's segments are on the node, so a server at
+//! home must fail to find the id; the client then sends image data instead, as it does to a remote server.
+//! But kernels allocate ids from 0, so the server could find another program's segment. Guests therefore get
+//! random ids, from a range large enough to avoid collisions with home.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,47 +13,49 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What number the next segment gets, in the namespace of who opens it.
+/// The sysctl that sets the next segment's id, in the IPC namespace of the process that opens it.
 const NEXT: &str = "/proc/sys/kernel/shm_next_id";
 
-/// What that says when the kernel chooses.
+/// The value of `shm_next_id` when the kernel chooses the id.
 const NONE: &[u8] = b"-1\n";
 
-/// Least of the numbers that are given here: the upper half of those there are.
+/// Lowest segment id given to guests, which use the upper half of the id space.
 const FIRST: u32 = 1 << 30;
 
-/// The lower bits of a number are a place in the kernel's table, which has twice as many as this.
+/// Half the size of the kernel's segment table, which the low bits of an id index.
 const PLACES: u32 = 1 << 14;
 
-/// How long a guest may need for the call once it goes on. One that finds a segment which is there already makes none.
+/// Maximum time to wait for a resumed `shmget` to consume the id. A call that finds an existing segment never
+/// does.
 const CALL_LIMIT: Duration = Duration::from_millis(2);
 
-/// How often is looked for that.
+/// Polling interval while waiting for `shmget` to consume the id.
 const LOOK: Duration = Duration::from_micros(20);
 
-/// To be called in the world, with its privileges. Kernels that cannot restore processes have no such file.
+/// Opens `shm_next_id`. Must be called inside the sandbox, with its capabilities. The file requires
+/// `CONFIG_CHECKPOINT_RESTORE`.
 pub fn open() -> io::Result<OwnedFd> {
     let file = OpenOptions::new().read(true).write(true).open(NEXT)?;
     Ok(file.into())
 }
 
-/// Says which numbers segments get.
+/// Assigns random ids to guests' System V shared memory segments.
 #[derive(Debug)]
 pub struct Segments {
     next: Mutex<Option<File>>,
 }
 
 impl Segments {
-    /// `next` is what [`open`] has opened.
+    /// Creates the id allocator from the file returned by [`open`].
     pub fn new(next: Option<OwnedFd>) -> Self {
         Self {
             next: Mutex::new(next.map(File::from)),
         }
     }
 
-    /// Lets a guest go on with a call that may make a segment, and gives it a number.
+    /// Picks a random id for the next segment, then calls `go_on` to resume the guest's `shmget`.
     pub fn number(&self, go_on: impl FnOnce()) {
-        // One at a time: the number is the next segment's, whoever makes it.
+        // Serialize calls: the id goes to the next segment created by any process.
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(next) = next.as_ref() else {
             return go_on();
@@ -73,12 +76,12 @@ impl Segments {
     }
 }
 
-/// One of the numbers that segments get here.
+/// Maps a random value to a segment id in the guests' range.
 fn number(random: u32) -> u32 {
     FIRST | random & (FIRST - 1) & !PLACES
 }
 
-/// Whether a segment has got the number that was chosen.
+/// Returns whether a new segment has consumed the chosen id.
 fn is_given(next: &File) -> bool {
     let mut text = [0; 16];
     next.read_at(&mut text, 0)

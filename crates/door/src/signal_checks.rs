@@ -1,7 +1,7 @@
-//! Looks for signals that came before a call's thread was known to wait at home.
+//! Detects signals that arrived before a thread was registered as blocked at home.
 //!
-//! A signal that came before its thread was known to wait at home has woken nobody, so each such thread has to be looked at once. That
-//! costs as much as a quick call does, and most calls are quick: a door looks a little later, when the call has mostly been answered.
+//! Such a signal does not interrupt the call, so each blocked thread must be checked once. A check costs as
+//! much as a fast call, and most calls are fast, so the supervisor delays it until most calls have completed.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use crate::Doors;
 
-/// How long a call has to last until its thread is looked at. A call that a signal has to interrupt waits so much longer for it.
+/// Age at which a blocked call is checked for pending signals. An early signal interrupts the call this much
+/// later.
 const LOOK_AFTER: Duration = Duration::from_millis(5);
 
-/// Most calls that wait for their look.
+/// Maximum number of calls queued for a signal check.
 const CALLS_MAX: usize = 1024;
 
 struct Call {
@@ -21,16 +22,17 @@ struct Call {
 }
 
 thread_local! {
-    /// Of a thread that looks.
+    /// Calls queued for a signal check; `None` if this thread does not defer checks.
     static CALLS: RefCell<Option<VecDeque<Call>>> = const { RefCell::new(None) };
 }
 
-/// This thread will look at the calls that it begins: it calls [`look`] again and again.
+/// Enables deferred signal checks for calls started by this thread, which must then call [`look`] regularly.
 pub fn begin() {
     CALLS.set(Some(VecDeque::new()));
 }
 
-/// A call has begun. False if this thread does not look, or not at more.
+/// Queues a signal check for a new call. Returns false if this thread does not defer checks or its queue is
+/// full.
 pub fn note(id: u64) -> bool {
     CALLS.with_borrow_mut(|calls| match calls {
         Some(calls) if calls.len() < CALLS_MAX => {
@@ -44,7 +46,7 @@ pub fn note(id: u64) -> bool {
     })
 }
 
-/// Looks where it is time. When to do so again.
+/// Runs the signal checks that are due. Returns the time until the next check.
 pub fn look(doors: &Doors) -> Option<Duration> {
     CALLS.with_borrow_mut(|calls| {
         let calls = calls.as_mut()?;

@@ -1,4 +1,4 @@
-//! Signals: which of them are for a guest, and which for a process of home.
+//! Decides whether a guest's signal is delivered on the node or forwarded to home.
 
 use afield_abi::syscalls::nr;
 
@@ -11,8 +11,8 @@ use crate::sys::seccomp::{Answer, Notification};
 use crate::sys::{errno, memory};
 use crate::trace::Order;
 
-/// Signals that stop, continue or end a process whatever it does about them, or the terminal's: they are home's to send.
-/// So is the question whether a process is there.
+/// Returns whether a signal must be sent by home's kernel: `SIGKILL`, the job-control signals, and the
+/// existence check with signal 0.
 pub(super) fn is_homes(signal: i32) -> bool {
     [
         0,
@@ -26,26 +26,28 @@ pub(super) fn is_homes(signal: i32) -> bool {
     .contains(&signal)
 }
 
-/// The kernel's `struct sigaction`, which begins with the handler and the flags, and the set of signals in it.
+/// Sizes of the kernel's `struct sigaction`, which begins with the handler and flags, and of its signal mask.
 const ACTION_BYTES: usize = 32;
 const MASK_BYTES: u64 = 8;
 
 impl Door {
-    /// Whether a guest has executed a program of its own since it was forked, by the flags in `/proc/PID/stat`.
+    /// Returns whether a guest has called `execve` since it was forked, according to the flags in
+    /// `/proc/PID/stat`.
     pub(super) fn has_executed(&self, pid: u32) -> bool {
         const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
         let leader = self.doors.mount.guests.leader_of(pid);
         let stat =
             leader.and_then(|leader| afield_link::machine::read_proc(format!("/proc/{leader}/stat")).ok());
-        // The command's name is in parentheses and may hold anything.
+        // The command name is in parentheses and may contain any character.
         stat.as_ref()
             .and_then(|stat| stat.rsplit_once(')'))
             .and_then(|(_, fields)| fields.split_whitespace().nth(6)?.parse::<u64>().ok())
             .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
     }
 
-    /// `rt_sigaction` of a signal whose disposition home's kernel looks at. That it looks at something else than before is told; waiting for
-    /// home makes a difference only where another process may look at once: the deputy of a child that ends or stops.
+    /// Handles `rt_sigaction` for a signal whose disposition matters to home's kernel, and reports changes to
+    /// home. Only `SIGCHLD` waits for the reply, because a child's deputy that exits or stops can depend on
+    /// it immediately.
     pub(super) fn set_action(
         &mut self,
         notification: &Notification,
@@ -54,7 +56,7 @@ impl Door {
         arguments: [u64; 6],
     ) -> Result<Verdict, i32> {
         let [signal, action, _, mask_bytes, ..] = arguments;
-        // It only asks, or the kernel refuses it.
+        // The call is only a query, or the kernel will reject it.
         if action == 0 || mask_bytes != MASK_BYTES {
             return Ok(EXECUTE);
         }
@@ -84,7 +86,7 @@ impl Door {
         }
     }
 
-    /// `kill` and `sigqueue`.
+    /// Handles `kill` and `sigqueue`.
     pub(super) fn signal(&mut self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
         threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
         // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
@@ -105,11 +107,12 @@ impl Door {
         }
     }
 
-    /// A signal from a guest to a guest is the node's kernel's own, so that it says who sent it; true if this was one. What
-    /// stops, continues or ends a process is home's, and so is every process that is not (or no longer) in the world.
+    /// Lets the node's kernel deliver a signal between guests, so that it reports the true sender. Returns
+    /// false for signals that home must send: those that stop, continue or kill, and those to a process that
+    /// is not (or no longer) in the sandbox.
     fn signals_guest(&self, notification: &Notification, arguments: &[u64; 6]) -> bool {
         let (target, signal) = (arguments[0] as i32, arguments[1] as i32);
-        // One that is about to leave has its signals from home.
+        // A migrating guest gets its signals through home.
         let is_here = self.doors.mount.guests.process(target as u32) == Some(true)
             && !self.doors.mount.guests.is_departing(target as u32);
         if target <= 0 || is_homes(signal) || !is_here {
@@ -120,7 +123,7 @@ impl Door {
         true
     }
 
-    /// A signal to a thread: of a guest, or of a process that home has.
+    /// Handles a thread-directed signal, whose target may be a guest or a process at home.
     pub(super) fn signal_thread(
         &mut self,
         notification: &Notification,
@@ -144,7 +147,7 @@ impl Door {
                 Ok(Verdict::Later)
             }
             Some((_, owner)) => {
-                // Home knows each guest's first thread, and this is for the whole process whichever gets it.
+                // Home knows only a guest's main thread, and these signals affect the whole process anyway.
                 let place = if number == nr::TKILL { 0 } else { 1 };
                 arguments[place] = u64::from(owner);
                 self.forward(notification, tid, pid, number, arguments, Then::Answer)
@@ -169,9 +172,10 @@ impl Door {
         }
     }
 
-    /// Has the node's kernel send a signal to a guest, and sees to it that it wakes a thread that waits at home.
+    /// Lets the node's kernel deliver a signal to a guest, and ensures that it interrupts a thread blocked at
+    /// home.
     pub(super) fn signal_natively(&self, notification: u64, target: u32) {
-        // The signal is pending some time after this answer.
+        // The signal becomes pending only some time after this answer.
         self.answer(notification, Answer::Continue);
         let waiting = {
             let register = self.doors.mount.guests.lock();

@@ -1,4 +1,4 @@
-//! Calls that name a process and may name one of its threads. Home has a process for each guest, and none of its threads but the first.
+//! Calls whose pid argument may be a thread id. At home, a guest's deputy represents only its main thread.
 
 use afield_abi::syscalls::nr;
 
@@ -7,10 +7,11 @@ use super::notify::Door;
 use crate::forwarded::Then;
 use crate::sys::signals;
 
-/// `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
+/// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
 const PRIORITY_OF_ONE: [u32; 2] = [0, 1];
 
-/// Whether a call is about a single thread, which the node's kernel has. In all others the number of a thread becomes that of its process.
+/// Returns whether a call applies to one non-leader thread, which only the node's kernel knows. In
+/// process-wide calls, rewrites a thread id argument to its process's pid.
 pub(super) fn is_about_one(door: &Door, number: u32, arguments: &mut [u64; 6], tid: i32) -> bool {
     let place = match number {
         nr::KILL | nr::RT_SIGQUEUEINFO | nr::GETPGID | nr::GETSID | nr::PRLIMIT64 => 0,
@@ -38,7 +39,8 @@ pub(super) fn is_about_one(door: &Door, number: u32, arguments: &mut [u64; 6], t
     }
 }
 
-/// What follows a `kill` by which a guest ends: it does nothing more, whatever signals it gets next. Home would have it ended a little later.
+/// For a `SIGKILL` sent to a guest, returns a continuation that kills it as soon as home confirms. Home's own
+/// kill order arrives later, and the guest must not react to other signals in between.
 pub(super) fn after_killing(door: &Door, number: u32, arguments: &[u64; 6]) -> Option<Then> {
     let target = u32::try_from(arguments[0] as i32).ok()?;
     if number != nr::KILL || arguments[1] as i32 != libc::SIGKILL {
@@ -49,7 +51,7 @@ pub(super) fn after_killing(door: &Door, number: u32, arguments: &[u64; 6]) -> O
         if reply.result == 0
             && let Some(leader) = doors.mount.guests.leader_of(target)
         {
-            // If it is gone, so much the better.
+            // The guest may already be gone.
             let _ = signals::kill(leader, libc::SIGKILL);
         }
         calls::settle(doors, call, &reply);

@@ -1,4 +1,4 @@
-//! The session as the tracer sees it ([`afield_trace::Session`]).
+//! Implements the session interface that the tracer uses ([`afield_trace::Session`]).
 
 use std::sync::atomic::Ordering;
 
@@ -50,7 +50,7 @@ impl Session for Doors {
             self.mount.cancel(id);
         }
         if let Then::Install(gift) = call.then {
-            // Home may have made the object already.
+            // Home may already have created the object.
             self.mount.files.handles.forget(gift.handle);
             self.close_object(call.pid, gift.handle);
         }

@@ -1,4 +1,5 @@
-//! `wait4` and `waitid`: answered here where it is certain what home would say (see [`families`](crate::families)).
+//! `wait4` and `waitid`, answered on the node when home's answer is certain (see
+//! [`families`](crate::families)).
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::sys::signals::{self, info};
 use crate::trace::{Answered, Order};
 use crate::{Doors, MemoryTask};
 
-/// What a wait asks, if that can be answered here.
+/// Parses a wait call's arguments. Returns `None` if the node cannot answer this kind of wait.
 pub(super) fn wanted(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
     let (which, options, usage, known) = if number == nr::WAIT4 {
         let which = match arguments[0] as i32 {
@@ -54,7 +55,8 @@ pub(super) fn wanted(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
 }
 
 impl Door {
-    /// `wait4` and `waitid`: for a thread that the caller traces, or by a process descriptor of the node's.
+    /// Handles two special waits: `wait4` for a thread that the caller traces, and `waitid` on a node-local
+    /// pidfd.
     pub(super) fn wait_for_child(&self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
         if call.number == nr::WAIT4 {
             return Ok(self.wait_for_attached(call));
@@ -72,7 +74,7 @@ impl Door {
         Ok(None)
     }
 
-    /// A guest that is answered here waits for children.
+    /// Handles a wait call of a guest whose children the node tracks.
     pub(super) fn wait(&self, call: Call, wait: Wait, payload: Vec<u8>) -> Result<Verdict, i32> {
         let (pid, doors) = (call.pid, &self.doors);
         later(doors.begin(call, true, |id| {
@@ -95,21 +97,21 @@ impl Door {
     }
 }
 
-/// Home is asked about a guest's children from now on. Not for who reads the link.
+/// Forwards a guest's blocked and future wait calls to home. Must not be called by the link reader.
 pub fn leave(doors: &Doors, pid: u32) {
     let _order = doors.families.in_order();
     let left = doors.families.lock().leave(pid);
     ask_home(doors, &left);
 }
 
-/// A guest may belong to another user from now on, which its parent is told when it ends.
+/// Hands waits over to home because a guest's uid, which its parent sees when it exits, may change.
 pub(super) fn change_user(doors: &Doors, pid: u32) {
     let _order = doors.families.in_order();
     let left = doors.families.lock().change_user(pid);
     ask_home(doors, &left);
 }
 
-/// Home is asked what these wait for. The caller need not be free to write to the link.
+/// Forwards wait calls to home from the memory thread, for callers that must not write to the link.
 pub fn ask_later(doors: &Doors, left: Vec<Waiting>) {
     if left.is_empty() {
         return;
@@ -120,7 +122,8 @@ pub fn ask_later(doors: &Doors, left: Vec<Waiting>) {
     }));
 }
 
-/// Errors are the link's end, and the session's.
+/// Forwards wait calls to home. Errors are only logged, since they mean that the link and the session are
+/// ending.
 fn ask_home(doors: &Doors, left: &[Waiting]) {
     for Waiting { id, payload, .. } in left {
         if let Err(error) = doors.mount.writer.write_frame(Kind::Call, *id, &[payload]) {
@@ -130,7 +133,8 @@ fn ask_home(doors: &Doors, left: &[Waiting]) {
     }
 }
 
-/// A signal has come for a guest from home. False if it has had that already, from here.
+/// Updates the process tree for a signal from home. Returns false if it duplicates a `SIGCHLD` that the node
+/// has already sent.
 pub fn heard(doors: &Doors, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     let word = |at: usize| {
         siginfo[at..]
@@ -150,7 +154,7 @@ pub fn heard(doors: &Doors, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
             if register.has_heard_of(pid, word(info::PID) as u32) {
                 return false;
             }
-            // Somebody at home has ended it.
+            // A process at home has killed the child.
             register.leave(pid)
         }
         _ if of_child => return true,
@@ -161,9 +165,9 @@ pub fn heard(doors: &Doors, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     true
 }
 
-/// Kills a guest, if it is there: it goes on by no answer that comes after this.
+/// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
 pub(crate) fn kill(doors: &Doors, pid: u32) -> bool {
-    // Others may be killed with it, and must not hear of this before.
+    // Other guests may be killed by the same signal and must not observe this exit first.
     let left = {
         let mut families = doors.families.lock();
         families.orphan_children_of(pid);
@@ -179,7 +183,8 @@ pub(crate) fn kill(doors: &Doors, pid: u32) -> bool {
     leader.is_some()
 }
 
-/// A guest has made another one: its child, with this signal for its end, or its sibling.
+/// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that is
+/// `None`.
 pub fn born(doors: &Doors, maker: u32, pid: u32, exit_signal: Option<i32>) {
     let keeps = |child: &Process| child.of_children.keeps();
     let keeps = doors.mount.guests.lock().process(pid).is_some_and(keeps);
@@ -195,10 +200,10 @@ pub fn born(doors: &Doors, maker: u32, pid: u32, exit_signal: Option<i32>) {
     ask_later(doors, left);
 }
 
-/// A guest has ended: home is told, and then its parent.
+/// Reports a guest's exit to home and then to its parent.
 pub fn ended(doors: &Doors, pid: u32, status: i32, usage: Usage) {
     let _order = doors.families.in_order();
-    // Home's signal may come at once.
+    // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = doors.families.lock().ended(pid, status, usage);
     doors.mount.files.coherent.tell_opened(&doors.mount);
     if let Err(error) = doors.mount.home.exit(pid, status, usage) {
@@ -208,7 +213,7 @@ pub fn ended(doors: &Doors, pid: u32, status: i32, usage: Usage) {
     let Some((parent, end)) = ended.parent else {
         return;
     };
-    // It is pending before anybody is answered.
+    // `SIGCHLD` must be pending before any wait call returns.
     doors.tracer.signal(parent, &siginfo(&end, usage));
     for (id, found) in ended.answers {
         if let Some(task) = answer(doors, parent, id, found) {
@@ -217,7 +222,7 @@ pub fn ended(doors: &Doors, pid: u32, status: i32, usage: Usage) {
     }
 }
 
-/// A signal interrupts a wait that home does not know of.
+/// Interrupts a wait call that is blocked on the node, because its thread has a signal.
 pub fn interrupt(doors: &Arc<Doors>, id: u64) {
     let Some(call) = doors.take_call(id) else { return };
     let reply = reply(-i64::from(libc::EINTR), Vec::new());
@@ -226,7 +231,8 @@ pub fn interrupt(doors: &Arc<Doors>, id: u64) {
     }
 }
 
-/// A guest has told home whether it wants to hear when its parent ends. Before it goes on, whoever hears of ends knows it.
+/// Completes `PR_SET_PDEATHSIG` after home's reply. The tracer starts watching the parent thread before the
+/// guest resumes.
 pub(super) fn mind_parent(doors: &Arc<Doors>, call: Call, reply: Reply) {
     if let Some(process) = doors.mount.guests.lock().process_mut(call.pid) {
         process.death_signal = true;
@@ -242,7 +248,8 @@ pub(super) fn mind_parent(doors: &Arc<Doors>, call: Call, reply: Reply) {
     });
 }
 
-/// Answers a wait. What is left to do touches guest memory.
+/// Answers a wait call, notifying home of a reaped child. Work that accesses guest memory is returned as a
+/// task.
 fn answer(doors: &Doors, pid: u32, id: u64, found: Found) -> Option<MemoryTask> {
     if let Found::Ended(end, true) = found
         && let Err(error) = doors.mount.home.reap(pid, end.pid)
@@ -270,7 +277,7 @@ fn reply(result: i64, data: Vec<u8>) -> Reply {
     }
 }
 
-/// What home would answer. Only what the kernel writes is written.
+/// Builds the reply that home would give to a wait call, covering only the bytes that the kernel writes.
 fn result(call: &mut Call, found: Found) -> Reply {
     let end = match found {
         Found::NoChild => return reply(-i64::from(libc::ECHILD), Vec::new()),
@@ -286,7 +293,7 @@ fn result(call: &mut Call, found: Found) -> Reply {
         match (length, end) {
             (INFO_BYTES, end) => {
                 let info = end.map_or([0; INFO_BYTES], |end| siginfo(&end, Usage::default()));
-                // There is padding in between.
+                // Skip the padding at bytes 12 to 15.
                 put(0, &info[..12]);
                 put(16, &info[16..28]);
             }
@@ -302,12 +309,12 @@ fn result(call: &mut Call, found: Found) -> Reply {
     reply(result, data)
 }
 
-/// What the kernel tells a parent of its child, which has used this itself.
+/// Builds the `SIGCHLD` siginfo for an exited child. `usage` excludes the child's descendants.
 fn siginfo(end: &End, usage: Usage) -> [u8; INFO_BYTES] {
     const USER: usize = 20;
     const STATUS: usize = 24;
     const TIMES: usize = 32;
-    /// In a clock tick.
+    /// Microseconds per clock tick.
     const MICROSECONDS: u64 = 10_000;
     let (code, status) = match end.status {
         status if libc::WIFEXITED(status) => (libc::CLD_EXITED, libc::WEXITSTATUS(status)),

@@ -1,7 +1,9 @@
-//! The connection between two nodes of one home, for messages that do not pass home.
+//! Direct connection between two nodes of the same home, for mailbox messages that bypass home.
 //!
-//! Home has one node listen for the other: for some seconds, on the address under which home reaches it, and only for the key that the other one has made for this and told home. Nobody else
-//! gets in, and no other session: a connection ends in the process that serves the one home. If the nodes cannot reach each other, messages go by way of home.
+//! Home asks one node to listen for the other. The node listens for a few seconds, on the address at which
+//! home reaches it, and accepts only the ephemeral key that the peer generated and reported to home. This
+//! excludes other sessions too: the connection terminates in the process that serves this home. If the nodes
+//! cannot reach each other, messages are routed through home.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -26,20 +28,22 @@ use super::requests::BODY_BYTES_MAX;
 use super::{hear_peer, part};
 use crate::Doors;
 
-/// How long a node listens for another, and how long a connection may take to show its key.
+/// Timeouts for listening for a peer node and for the TLS handshake.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How often a node that listens looks whether the other one has come in the meantime, by a connection that it took before.
+/// Interval at which a listening node checks whether an already accepted connection has authenticated as the
+/// peer.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-/// Most connections at a time that have not shown their keys.
+/// Maximum number of concurrent unauthenticated connections.
 const STRANGERS_MAX: usize = 8;
 
-/// The connection is lost if the other node's kernel acknowledges nothing for so long. Messages go by way of home then.
+/// Time without a TCP acknowledgement after which the connection is considered lost. Messages are then routed
+/// through home.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// After so long without data the kernel asks whether the other node is still there.
+/// Idle time before TCP keepalive probes start.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A connection to another node.
@@ -47,17 +51,17 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Channel {
     pub number: u64,
     stream: SecureStream,
-    /// Messages to be sent, with their heads, in their order.
+    /// Encoded messages, including headers, in sending order.
     outbox: Mutex<Vec<u8>>,
-    /// Held while they are sent.
+    /// Serializes flushes of `outbox`.
     turn: Mutex<()>,
 }
 
-/// Ahead of each message.
+/// Header that precedes each message on a node-to-node connection.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
-    /// The end of a circuit that it is for; 0: the sending node is ready.
+    /// Destination circuit endpoint, or 0 to announce that the sending node is ready.
     end: U64,
     mark: U64,
     number: U64,
@@ -65,17 +69,17 @@ struct Head {
     length: U32,
 }
 
-/// A message of the other node.
+/// A message received from the peer node.
 #[derive(Debug)]
 pub(super) struct Said {
-    /// The end of a circuit that it is for.
+    /// Destination circuit endpoint.
     pub end: u64,
-    /// The mark that it follows.
+    /// The ordering mark that must arrive through home before the message is delivered.
     pub mark: u64,
     pub packet: Packet,
 }
 
-/// A channel and its marks.
+/// A connection to a peer node, with its message-ordering state.
 #[derive(Debug)]
 pub(super) struct Way {
     pub channel: Arc<Channel>,
@@ -83,9 +87,10 @@ pub(super) struct Way {
 }
 
 impl Way {
-    /// Puts a packet behind those that are to be sent. Gives the mark that home is to pass on, if the packet follows a new one.
+    /// Queues a packet for sending. If the packet needs a new ordering mark, returns that mark for home to
+    /// relay.
     pub fn say(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
-        // Nobody reads what only acknowledges.
+        // A pure acknowledgement is never read by a guest, so it needs no mark.
         let new = match packet.number {
             0 => None,
             _ => self.marks.renew(traffic),
@@ -109,7 +114,7 @@ impl Channel {
         outbox.extend_from_slice(&packet.body);
     }
 
-    /// Sends what is in the outbox.
+    /// Sends all queued messages, and closes the connection on failure.
     pub fn flush(&self) {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let frames = std::mem::take(&mut *self.outbox.lock().unwrap_or_else(PoisonError::into_inner));
@@ -121,7 +126,7 @@ impl Channel {
         }
     }
 
-    /// Ends the connection: the thread that reads from it sees that, and so does the other node.
+    /// Shuts down the connection. The local reader thread and the peer node both see the end of the stream.
     pub fn close(&self) {
         self.stream.shutdown();
     }
@@ -157,12 +162,12 @@ impl Channel {
     }
 }
 
-/// How other nodes reach this session, and know it.
+/// The address and key with which peer nodes reach and authenticate this session.
 #[derive(Debug, Default)]
 pub(super) struct Presence {
-    /// The address under which home reaches it.
+    /// The address at which home reaches this session.
     address: OnceLock<IpAddr>,
-    /// Its key for other nodes; `None` if the system has no random numbers for one.
+    /// Ephemeral key for node-to-node connections; `None` if no randomness was available.
     identity: OnceLock<Option<Identity>>,
 }
 
@@ -176,13 +181,13 @@ impl Presence {
         made.ok_or_else(|| "cannot get random bytes for a key".to_owned())
     }
 
-    /// The public part of its key for other nodes.
+    /// Returns the public key fingerprint used for node-to-node connections.
     pub fn key(&self) -> Result<Fingerprint, String> {
         Ok(self.identity()?.fingerprint())
     }
 }
 
-/// Begins to wait for the node with this key. Gives the address on which this one listens, and its own key.
+/// Starts listening for the peer node with key `from`. Returns the listening address and this session's key.
 pub fn listen(
     doors: &Arc<Doors>,
     number: u64,
@@ -209,7 +214,7 @@ pub fn listen(
     Ok((place, identity.fingerprint()))
 }
 
-/// Takes connections until one has shown the other node's key, or the time is over.
+/// Accepts connections until the peer authenticates with key `from` or the listen timeout expires.
 fn admit(
     doors: &Arc<Doors>,
     number: u64,
@@ -217,7 +222,7 @@ fn admit(
     from: Fingerprint,
 ) {
     let until = Instant::now() + LISTEN_TIME_MAX;
-    // Each connection that has not shown its key has a copy of this.
+    // Each unauthenticated connection holds a clone, so the reference count tracks their number.
     let strangers = Arc::new(());
     while Instant::now() < until && !doors.circuits.has_way(number) {
         let socket = match listener.accept() {
@@ -230,7 +235,7 @@ fn admit(
                 let _ = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&pause));
                 continue;
             }
-            // There may be no descriptors left for now.
+            // File descriptors may be temporarily exhausted.
             Err(error) => {
                 debug!("another node: {error}");
                 std::thread::sleep(LOOK_PERIOD);
@@ -256,7 +261,7 @@ fn admit(
     }
 }
 
-/// Connects to the node with this key, which listens there.
+/// Connects to the peer node listening at `at` and verifies its `key`.
 pub fn reach(doors: &Arc<Doors>, number: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String> {
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
     let connect = || -> Result<Secured, secure::SecureError> {
@@ -270,13 +275,14 @@ pub fn reach(doors: &Arc<Doors>, number: u64, at: SocketAddr, key: Fingerprint) 
     start("node", move || serve(&serving, number, secured, Some(ready)))
         .map_err(|error| error.to_string())?;
     is_ready.recv_timeout(HANDSHAKE_TIME_MAX).map_err(|_| {
-        // Home takes this for a failure, and may have the other node connect instead.
+        // Home treats this as a failure and may ask the peer to connect instead.
         part(doors, number);
         format!("{at}: it did not report readiness")
     })
 }
 
-/// Reads from the other node until the connection ends. `ready` is told when that node is ready.
+/// Reads from the peer node until the connection closes. Signals `ready` once the peer reports that it is
+/// ready.
 fn serve(doors: &Arc<Doors>, number: u64, secured: Secured, mut ready: Option<Sender<()>>) {
     if let Err(errno) = notice_loss(&secured.socket) {
         debug!("another node: {errno}");
@@ -318,7 +324,7 @@ fn serve(doors: &Arc<Doors>, number: u64, secured: Secured, mut ready: Option<Se
     part(doors, number);
 }
 
-/// Has the kernel end a connection whose other node is gone, whether anything is sent or not.
+/// Configures TCP timeouts and keepalive so that a dead peer is detected on both busy and idle connections.
 fn notice_loss(socket: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_user_timeout(socket.as_fd(), SILENCE_MAX.as_millis() as u32)?;
     sockopt::set_tcp_keepidle(socket.as_fd(), IDLE_TIME_MAX)?;

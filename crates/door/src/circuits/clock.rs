@@ -1,6 +1,8 @@
-//! A thread that does what is due later: it ends reads whose sockets have a time limit (`SO_RCVTIMEO`), and [tells home](super::traffic) what it has not heard yet.
+//! Timer thread for circuits: expires reads on sockets with `SO_RCVTIMEO`, and [sends pending read reports to
+//! home](super::traffic).
 //!
-//! Home's kernel ends reads that wait there, but counts from when it has got them. One that has waited here before is therefore interrupted at home when its time is over.
+//! Home's kernel times out reads that block there, but counts from when the read reaches it. A read that
+//! first waited on the node is therefore cancelled at home when its original deadline passes.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
@@ -15,7 +17,7 @@ use super::{Task, Thread, finish};
 use crate::Doors;
 
 impl Request {
-    /// The answer to one whose time is over.
+    /// Returns the task that fails this timed-out request with `EAGAIN`.
     pub fn expired(&self) -> Task {
         Task::Answer(self.kind, self.id, answer(-i64::from(libc::EAGAIN)))
     }
@@ -26,7 +28,7 @@ impl Request {
 }
 
 impl State {
-    /// A read waits here until then at the longest.
+    /// Schedules a timer wakeup for a blocked read's deadline, unless an earlier wakeup is pending.
     pub fn note_limit(&mut self, until: Option<Instant>) {
         if let Some(until) = until
             && self.next_limit.is_none_or(|next| until < next)
@@ -36,7 +38,7 @@ impl State {
         }
     }
 
-    /// Ends the reads whose time is over. Gives when that of the next one is.
+    /// Times out the reads whose deadline has passed. Returns the next deadline.
     fn expire(&mut self, now: Instant) -> Option<Instant> {
         let mut waiting = Vec::new();
         for socket in self.sockets.values_mut() {
@@ -65,7 +67,7 @@ impl State {
     }
 }
 
-/// Starts the thread. It is told when to look, and lives as long as the session.
+/// Starts the timer thread, which lives as long as the session. Returns the channel for scheduling wakeups.
 pub(super) fn start(doors: &Arc<Doors>) -> Sender<Instant> {
     let (sender, receiver) = channel();
     let doors = Arc::downgrade(doors);

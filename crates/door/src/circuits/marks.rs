@@ -1,8 +1,10 @@
-//! Marks keep messages that do not pass home in order with what does.
+//! Marks order direct node-to-node messages relative to traffic that passes through home.
 //!
-//! Whoever reads a message sees what its sender had done to home's files, and had seen, before. So if anything has gone to home or come from there since the last message, the sender's node
-//! sends home a *mark*, in its link's order, which home passes on in the order of the other link: behind all that the receiver's node has to know. The message says which mark it follows, and
-//! waits for that one. Programs that only compute and talk have no marks.
+//! The receiver of a message must see every change to home's files that the sender had made or observed
+//! before sending. So if any frame has been exchanged with home since the previous message, the sender's node
+//! sends a *mark* on its link. Home relays the mark in order on the receiver's link, after everything that
+//! the receiver's node needs to know. Each message names the mark that it follows and is held until that mark
+//! arrives. Programs that only compute and exchange messages generate no marks.
 
 use std::collections::VecDeque;
 
@@ -10,29 +12,31 @@ use afield_coordination::circuits::Full;
 
 use super::channel::Said;
 
-/// Most bytes that wait for a mark: more than the ends of circuits let each other send.
+/// Maximum number of bytes buffered while waiting for an ordering mark. It exceeds what circuit flow control
+/// allows.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// The marks of a channel, in both directions.
+/// Ordering marks of a node-to-node connection, in both directions.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// The last mark that was sent, and the count of the link's frames by then.
+    /// The last mark sent, and the link's frame count at that time.
     sent: u64,
     sent_at: Option<u64>,
-    /// The last mark of the other node that home has passed on.
+    /// The peer node's latest mark that home has relayed.
     passed: u64,
-    /// Messages of the other node that follow later marks.
+    /// Messages from the peer node that are held until their mark arrives.
     waiting: VecDeque<Said>,
     waiting_bytes: usize,
 }
 
 impl Marks {
-    /// The mark that the next message follows.
+    /// Returns the last mark sent, which the next outgoing message must name.
     pub fn last(&self) -> u64 {
         self.sent
     }
 
-    /// Makes a new mark, which home is to pass on, if any frame has gone to home or come from there since the last one. `traffic`: how many there were; `None` if that is not certain.
+    /// Returns a new mark for home to relay if any frame was exchanged with home since the last mark.
+    /// `traffic` is the link's frame count, or `None` if the count is unreliable.
     pub fn renew(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;
@@ -42,10 +46,10 @@ impl Marks {
         Some(self.sent)
     }
 
-    /// Keeps a message of the other node until its mark has come; gives it back if it need not wait.
+    /// Buffers a message from the peer node until its mark arrives, or returns it if it can be delivered now.
     ///
     /// # Errors
-    /// The other node has sent more than it may.
+    /// The peer has exceeded the buffer limit.
     pub fn hear(&mut self, said: Said) -> Result<Option<Said>, Full> {
         if said.mark <= self.passed && self.waiting.is_empty() {
             return Ok(Some(said));
@@ -58,12 +62,12 @@ impl Marks {
         }
     }
 
-    /// Home has passed on a mark of the other node.
+    /// Records a mark of the peer node that home has relayed.
     pub fn pass(&mut self, mark: u64) {
         self.passed = self.passed.max(mark);
     }
 
-    /// Takes the next message whose mark has come.
+    /// Dequeues the next message if its mark has arrived.
     pub fn next(&mut self) -> Option<Said> {
         let is_due = self.waiting.front().is_some_and(|said| said.mark <= self.passed);
         let said = is_due.then(|| self.waiting.pop_front())??;
@@ -97,7 +101,7 @@ mod tests {
         assert_eq!(marks.renew(Some(5)), Some(1));
         assert_eq!((marks.renew(Some(5)), marks.last()), (None, 1));
         assert_eq!(marks.renew(Some(6)), Some(2));
-        // Where the traffic is not certain, each message gets one.
+        // With an unknown frame count, every message gets a new mark.
         assert_eq!([marks.renew(None), marks.renew(None)], [Some(3), Some(4)]);
         assert_eq!(marks.renew(Some(6)), Some(5));
     }
@@ -108,12 +112,12 @@ mod tests {
         let number = |said: Option<Said>| said.map(|said| said.packet.number);
         assert_eq!(marks.hear(said(0, 1, 1)).map(number), Ok(Some(1)));
         assert_eq!(marks.hear(said(2, 2, 1)).map(number), Ok(None));
-        // It does not overtake the one before.
+        // A message does not overtake its predecessor.
         assert_eq!(marks.hear(said(0, 3, 1)).map(number), Ok(None));
         marks.pass(1);
         assert_eq!(number(marks.next()), None);
         marks.pass(2);
-        // Marks may come late, and do not take anything back.
+        // A late mark does not undo a newer mark.
         marks.pass(1);
         assert_eq!([(); 3].map(|()| number(marks.next())), [Some(2), Some(3), None]);
         assert_eq!(marks.waiting_bytes, 0);

@@ -1,19 +1,25 @@
-//! Circuits: messages of guests that do not pass home ([`afield_coordination::circuits`]).
+//! Circuits: mailbox messages between guests that bypass home ([`afield_coordination::circuits`]).
 //!
-//! A guest's connection to a mailbox is home's, as all its sockets are, and its deputy reads and writes it. While home has *lent* it, this session answers in the deputy's place:
-//! what the guest writes goes to the circuit's other end, and what comes from there the guest reads, whether it waits, polls or does neither. Nothing else of it is served. Any other request waits until home has
-//! taken the connection back, and goes there then; so do those that wait for a message. All of it happens where requests leave for home: neither the doors nor the tracer know of it.
+//! Like its other sockets, a guest's mailbox connection lives at home, where the deputy reads and writes it.
+//! While home has *lent* the connection to the node, the session answers in place of the deputy: the guest's
+//! writes go to the circuit's other endpoint, and its reads (blocking, non-blocking or polled) return what
+//! that endpoint sent. Any other request that affects messages is held until home has taken the connection
+//! back, and is then forwarded along with any blocked reads. Requests are intercepted just before they would
+//! be sent home, so the FUSE server, the syscall supervisor and the tracer are unaware of circuits.
 //!
-//! **The beginning.** Home lends a connection when nothing is under way on it as far as it can see. It takes effect here when that is so for the guest as well: nothing that it has asked is
-//! unanswered. A read that waits at home is interrupted there, and waits here.
+//! **Starting a loan.** Home lends a connection when it sees nothing in flight on it. The loan takes effect
+//! on the node once the guest has no unanswered requests either. A read that is blocked at home is cancelled
+//! there and continues to wait on the node.
 //!
-//! **Who polls** is told by the node's kernel, as of all objects of home's: the file door knows who sleeps ([`Handles::set_lent`](crate::fs::handles::Handles::set_lent)), and its sleepers are woken when a message comes, and when home has the
-//! connection again, which does not know of them. Whoever writes never has to wait.
+//! **Polling** goes through the node's kernel, as for all home objects. The FUSE server tracks sleeping
+//! pollers ([`Handles::set_lent`](crate::fs::handles::Handles::set_lent)). They are woken when a message
+//! arrives, and also when the connection returns home, because home does not know about them. Writers never
+//! block.
 //!
-//! **Off where it cannot be right**: for sockets that have options set or were given to others, and with an embedded node, which is no nearer than home. What is known of a socket goes with its guest to another
-//! node ([`moving`]).
+//! **Circuits are disabled** for sockets that have options set or were passed to other processes, and on the
+//! embedded node, which is no closer than home. A socket's state migrates with its guest ([`moving`]).
 //!
-//! The ends of a circuit are in one session, or in those of two nodes ([`channel`]).
+//! A circuit's endpoints are either in one session or in sessions on two nodes ([`channel`]).
 
 mod channel;
 mod clock;
@@ -46,63 +52,64 @@ use crate::Doors;
 use crate::calls;
 use crate::descriptors::look_up;
 
-/// Most sockets of mailboxes that are looked after.
+/// Maximum number of tracked mailbox sockets.
 const SOCKETS_MAX: usize = 4096;
 
-/// How long home may take to have a connection back that others are to get.
+/// Timeout for home to take back a lent connection before it is handed to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What is done when the state is not locked any more. Requests are named by their frame ids, ends of circuits and channels by the numbers that home has given them.
+/// An action deferred until the state lock is released. Requests are identified by frame id; circuit
+/// endpoints and channels by numbers that home assigns.
 #[derive(Debug)]
 enum Task {
     /// Answer a guest's request.
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a request.
     Cancel(u64),
-    /// Tell home that messages pass this end from now on: it has got all others.
+    /// Notify home that this endpoint now carries the messages and has received all earlier ones.
     Lent(u64),
-    /// Ask home to take an end back.
+    /// Ask home to take back a lent endpoint.
     GiveUp(u64),
-    /// Give home what an end that it takes back still has.
+    /// Send home the remaining state of an endpoint that it has recalled.
     Returned(u64, Returned),
-    /// Tell home that a message of so many bytes was read, before anything that its reader does then.
+    /// Report to home that a message of this size was read, before any later action of its reader.
     Passed(u64, u32),
-    /// Send a request home.
+    /// Forward a request to home.
     Send(Kind, u64, Vec<u8>),
-    /// Have home pass on a mark to the other node of a channel.
+    /// Ask home to relay an ordering mark to a channel's peer node.
     Mark(u64, u64),
-    /// Tell home that a channel is closed.
+    /// Notify home that a node-to-node channel has closed.
     Part(u64),
-    /// Send what a channel has in its outbox.
+    /// Send a channel's queued messages.
     Flush(Arc<Channel>),
-    /// Have those look again who poll the object with this handle.
+    /// Wake the threads polling the object with this handle.
     Wake(u64),
-    /// Have the clock look then at what is due.
+    /// Schedule a wakeup of the timer thread.
     WakeAt(Instant),
 }
 
-/// The circuits of a session.
+/// A session's state for circuits, the mailbox connections whose messages bypass home.
 #[derive(Debug, Default)]
 pub struct Circuits {
-    /// What goes to home and comes from there.
+    /// Frame counter and pending read reports for the link to home.
     pub traffic: Arc<Traffic>,
     presence: Presence,
-    /// Some guest has a mailbox's socket.
+    /// Set once any guest has a mailbox socket.
     in_use: AtomicBool,
     state: Mutex<State>,
-    /// One has been given back.
+    /// Signalled when a lent connection has been returned to home.
     returned: Condvar,
-    /// To the thread that does what is due later.
+    /// Sends wakeup times to the timer thread.
     clock: OnceLock<Sender<Instant>>,
 }
 
 impl Circuits {
-    /// Home reaches this session under that address.
+    /// Records the address at which home reaches this session.
     pub fn set_address(&self, address: IpAddr) {
         self.presence.set_address(address);
     }
 
-    /// The key by which other nodes know it.
+    /// Returns the key with which peer nodes authenticate this session.
     pub fn key(&self) -> Result<Fingerprint, String> {
         self.presence.key()
     }
@@ -111,7 +118,7 @@ impl Circuits {
         self.lock().ways.contains_key(&number)
     }
 
-    /// False if there is one already.
+    /// Registers a connection to a peer node. Returns false if its number is already in use.
     fn add_way(&self, way: Way) -> bool {
         let mut state = self.lock();
         let is_new = !state.ways.contains_key(&way.channel.number);
@@ -126,18 +133,18 @@ impl Circuits {
     }
 }
 
-/// What the calling thread may do.
+/// The kind of calling thread, which determines what it is allowed to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Thread {
-    /// Everything.
+    /// A thread without restrictions.
     Free,
-    /// It serves files, and must not touch guest memory.
+    /// A FUSE server thread, which must not access guest memory.
     Files,
-    /// It reads the link, and must not write to it either.
+    /// The link reader, which must neither access guest memory nor write to the link.
     Link,
 }
 
-/// A guest is about to connect a socket to this address.
+/// Starts tracking a socket that a guest is about to connect, if `address` names a mailbox.
 pub fn connects(doors: &Doors, handle: u64, (tid, pid, descriptor): (i32, u32, u32), address: &[u8]) {
     let Some(place) = place_of(address).filter(|_| doors.mount.leases.is_none()) else {
         return;
@@ -155,7 +162,7 @@ pub fn connects(doors: &Doors, handle: u64, (tid, pid, descriptor): (i32, u32, u
     }
 }
 
-/// Sees to an operation that is to go home, if it is about a mailbox's socket.
+/// Intercepts a home-bound operation if it targets a mailbox socket. Returns whether it did.
 pub fn take_operation(doors: &Arc<Doors>, header: &HandleHeader, data: &[u8], id: u64) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -188,7 +195,7 @@ pub fn take_operation(doors: &Arc<Doors>, header: &HandleHeader, data: &[u8], id
     true
 }
 
-/// The same for a call on an object.
+/// Intercepts a forwarded system call if it targets a mailbox socket. Returns whether it did.
 pub fn take_call(doors: &Arc<Doors>, handle: u64, payload: &[u8], id: u64) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -219,7 +226,8 @@ pub fn take_call(doors: &Arc<Doors>, handle: u64, payload: &[u8], id: u64) -> bo
     true
 }
 
-/// A signal wants the caller of a request. False if home is to be asked to interrupt it.
+/// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the request
+/// at home.
 pub fn interrupt(doors: &Arc<Doors>, id: u64) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -230,13 +238,13 @@ pub fn interrupt(doors: &Arc<Doors>, id: u64) -> bool {
     is_here
 }
 
-/// Home has answered a request. True if nobody else is to hear that.
+/// Inspects a reply from home. Returns true if the reply was consumed and must not be delivered.
 pub fn hear_answer(doors: &Arc<Doors>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
     if !is_answer || !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
-    // A value comes first in both.
+    // Both reply types begin with the result.
     let result = frame
         .payload
         .first_chunk()
@@ -247,7 +255,7 @@ pub fn hear_answer(doors: &Arc<Doors>, frame: &Frame) -> bool {
     is_own
 }
 
-/// Home lends a connection.
+/// Handles home's offer to let this node serve a mailbox connection.
 pub fn lend(doors: &Arc<Doors>, number: u64, wanted: &MailSocket, way: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
@@ -255,7 +263,7 @@ pub fn lend(doors: &Arc<Doors>, number: u64, wanted: &MailSocket, way: u64) {
     finish(doors, state, Thread::Link);
 }
 
-/// Home wants it back.
+/// Handles home's recall of a lent connection.
 pub fn recall(doors: &Arc<Doors>, number: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
@@ -270,7 +278,7 @@ pub fn recall(doors: &Arc<Doors>, number: u64) {
     finish(doors, state, Thread::Link);
 }
 
-/// Home has passed on a mark of another node.
+/// Handles an ordering mark that home relayed from a peer node.
 pub fn pass_mark(doors: &Arc<Doors>, way: u64, mark: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
@@ -278,21 +286,21 @@ pub fn pass_mark(doors: &Arc<Doors>, way: u64, mark: u64) {
     finish(doors, state, Thread::Link);
 }
 
-/// Another node has said something.
+/// Handles a message from a peer node.
 fn hear_peer(doors: &Arc<Doors>, way: u64, said: Said) {
     let mut state = doors.circuits.lock();
     state.hear_peer(doors, way, said);
     finish(doors, state, Thread::Free);
 }
 
-/// It says nothing any more.
+/// Handles the loss of the connection to a peer node.
 fn part(doors: &Arc<Doors>, way: u64) {
     let mut state = doors.circuits.lock();
     state.part(way);
     finish(doors, state, Thread::Free);
 }
 
-/// Home has it, and all that was in it.
+/// Ends a loan once home has the connection and its buffered messages back, and forwards the held requests.
 pub fn restore(doors: &Arc<Doors>, number: u64) {
     doors.circuits.traffic.discount();
     doors.with_memory(Box::new(move |doors| {
@@ -315,8 +323,9 @@ pub fn restore(doors: &Arc<Doors>, number: u64) {
     }));
 }
 
-/// Processes at home, or on other nodes, are about to get these sockets: home takes them back first, and does not lend them any more. False if it has not within
-/// [`RETURN_TIME_MAX`]. Not for the memory thread, which has a part in that.
+/// Returns sockets to home permanently before they are passed to processes at home or on other nodes. Returns
+/// false if that takes longer than [`RETURN_TIME_MAX`]. Must not be called on the memory thread, which takes
+/// part in the return.
 pub fn give_away(doors: &Arc<Doors>, handles: &[u64]) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return true;
@@ -324,7 +333,8 @@ pub fn give_away(doors: &Arc<Doors>, handles: &[u64]) -> bool {
     take_back(doors, handles, |socket| socket.is_changed = true)
 }
 
-/// Has home take sockets back that are not to be lent after this change; false if it has not in time.
+/// Applies `change`, which prevents further lending, to the sockets and waits for home to take them back.
+/// Returns false on timeout.
 fn take_back(doors: &Arc<Doors>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = doors.circuits.lock();
@@ -351,7 +361,8 @@ fn take_back(doors: &Arc<Doors>, handles: &[u64], change: impl Fn(&mut Socket)) 
     true
 }
 
-/// Does what is left to be done, in its order, where that is possible.
+/// Releases the state lock and runs the deferred tasks in order, on the memory thread if the calling thread
+/// may not run them.
 fn finish(doors: &Arc<Doors>, mut state: MutexGuard<'_, State>, thread: Thread) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);
@@ -368,7 +379,7 @@ fn finish(doors: &Arc<Doors>, mut state: MutexGuard<'_, State>, thread: Thread) 
     }
 }
 
-/// Has the clock look then at what is due. Gives why it cannot.
+/// Schedules a wakeup of the timer thread. Returns an error message on failure.
 fn wake_at(doors: &Arc<Doors>, time: Instant) -> Option<String> {
     let clock = doors.circuits.clock.get_or_init(|| clock::start(doors));
     clock.send(time).err().map(|error| error.to_string())
@@ -407,7 +418,7 @@ impl Task {
             }
             Self::Send(kind, id, frame) => {
                 let sent = doors.mount.writer.write_frame(kind, id, &[&frame]);
-                // Somebody may have wanted it back before it had gone.
+                // The request may have been cancelled before it was sent.
                 let is_taken_back = id != 0 && doors.circuits.lock().note_sent(id);
                 if is_taken_back {
                     return Self::Cancel(id).execute(doors, touches_memory);
@@ -455,5 +466,5 @@ impl Task {
     }
 }
 
-/// Answers have their result first.
+/// `hear_answer` relies on the result being the first field of a reply.
 const _: () = assert!(std::mem::offset_of!(HandleReply, result) == 0);

@@ -1,7 +1,8 @@
-//! Guests that go to another node with connections to mailboxes.
+//! Migration of guests that have mailbox connections.
 //!
-//! Home has the connections back before a guest is stopped, and lends them to the node to which it has gone. That node has to know which of the guest's objects they are, and whether anything
-//! is under way on them: the one that it has left tells. A connection that other processes have as well stays home's.
+//! Home takes the connections back before the guest is stopped, and later lends them to the target node. The
+//! source node reports which of the guest's objects are mailbox connections and whether messages are in
+//! flight on them. A connection shared with other processes stays at home.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::{SOCKETS_MAX, take_back};
 use crate::Doors;
 use crate::descriptors::{Shown, shown};
 
-/// The home objects that a process has open.
+/// Returns the handles of the home objects that a process has open.
 fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     let numbers = std::fs::read_dir(format!("/proc/{leader}/fd"))?
         .flatten()
@@ -26,7 +27,8 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     Ok(handles.collect())
 }
 
-/// Has home take back the connections of a guest that is about to leave. The error says why the guest cannot leave yet.
+/// Returns a guest's lent connections to home before it migrates. The error explains why the guest cannot
+/// leave yet.
 pub fn depart(doors: &Arc<Doors>, leader: i32) -> Result<(), Refusal> {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
@@ -37,7 +39,7 @@ pub fn depart(doors: &Arc<Doors>, leader: i32) -> Result<(), Refusal> {
     }
 }
 
-/// A guest does not leave after all.
+/// Allows a guest's connections to be lent again after its migration was aborted.
 pub fn stay(doors: &Doors, pid: u32) {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return;
@@ -54,7 +56,7 @@ pub fn stay(doors: &Doors, pid: u32) {
     }
 }
 
-/// What another node has to know of the connections of a guest, which is stopped.
+/// Describes a stopped guest's mailbox connections for the target node.
 pub fn describe(doors: &Doors, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return Ok(Vec::new());
@@ -67,7 +69,7 @@ pub fn describe(doors: &Doors, (pid, leader): (u32, i32)) -> io::Result<Vec<Mail
         .into_iter()
         .filter(|(other, _)| *other != pid)
     {
-        // One that ends has none.
+        // An exiting process has no descriptors.
         of_others.extend(handles_of(other).unwrap_or_default());
     }
     let own = handles_of(leader)?;
@@ -90,7 +92,7 @@ pub fn describe(doors: &Doors, (pid, leader): (u32, i32)) -> io::Result<Vec<Mail
     Ok(described.collect())
 }
 
-/// A guest has come with these connections.
+/// Registers the mailbox connections of a guest that has migrated to this node.
 pub fn arrive(doors: &Doors, pid: u32, connections: Vec<MailConnection>) {
     if connections.is_empty() || doors.mount.leases.is_some() {
         return;

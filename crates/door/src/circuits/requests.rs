@@ -1,4 +1,5 @@
-//! What guests ask of a mailbox's socket, and how it is answered in their deputy's place.
+//! Classifies guests' requests on mailbox sockets, and builds the replies that the node gives in place of the
+//! deputy.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,10 @@ use afield_link::message::{self, Incoming, Room};
 use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, note};
 use zerocopy::IntoBytes;
 
-/// Longest message that does not pass home.
+/// Maximum size of a message that may bypass home.
 pub(super) const BODY_BYTES_MAX: usize = 192 << 10;
 
-/// Flags of `send` and `recv` by which nothing changes here.
+/// `send` and `recv` flags that the node can handle without home.
 const PLAIN_SEND: i32 = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
 const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
     | libc::MSG_CMSG_CLOEXEC
@@ -21,67 +22,69 @@ const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
     | libc::MSG_PEEK
     | libc::MSG_TRUNC;
 
-/// The same options with times of 64 bits, which those have as well here.
+/// The 64-bit-time variants of `SO_RCVTIMEO` and `SO_SNDTIMEO`. On this architecture both variants have the
+/// same layout.
 const SO_RCVTIMEO_NEW: i32 = 66;
 const SO_SNDTIMEO_NEW: i32 = 67;
 
-/// What a connection is ready for that can be written to, and one that can be read as well.
+/// Poll events of a writable and of a readable connection.
 const WRITABLE: u32 = (libc::POLLOUT | libc::POLLWRNORM) as u32;
 const READABLE: u32 = (libc::POLLIN | libc::POLLRDNORM) as u32;
 
-/// A request, as it goes home.
+/// A guest's request on a mailbox socket, with the frame that would carry it home.
 #[derive(Debug)]
 pub(super) struct Request {
     pub kind: Kind,
-    /// 0: nobody waits for an answer.
+    /// Frame id, or 0 if no reply is expected.
     pub id: u64,
     pub pid: u32,
     pub frame: Vec<u8>,
     pub read: Option<Read>,
     pub writes: bool,
-    /// From its answer on, reads of the socket wait for so long.
+    /// New receive timeout of the socket, applied when the request succeeds.
     pub limit: Option<Limit>,
-    /// Its caller does not wait any longer (`SO_RCVTIMEO`).
+    /// Deadline of a blocking read (`SO_RCVTIMEO`).
     pub until: Option<Instant>,
 }
 
-/// For how long reads of a socket wait; `None`: for ever.
+/// A socket's receive timeout; `None` blocks indefinitely.
 pub(super) type Limit = Option<Duration>;
 
-/// How a message is read.
+/// Parameters of a read from a mailbox socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Read {
     room: usize,
-    /// `recv` and its relatives, with these flags; `None`: `read`.
+    /// Flags of a `recv`-family call; `None` for `read`.
     flags: Option<i32>,
-    /// Its caller waits if there is nothing.
+    /// Whether the read blocks if no message is available.
     pub waits: bool,
-    /// The message stays.
+    /// Whether the message stays queued (`MSG_PEEK`).
     pub peeks: bool,
 }
 
-/// What a request wants.
+/// Classification of a request on a mailbox socket.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Wish {
     Write(Vec<u8>),
     Read(Read),
-    /// What of these events (`POLL*`) there is.
+    /// Poll for these events (`POLL*`).
     Poll(u32),
-    /// Home answers it, lent or not: it has nothing to do with messages.
+    /// A request that does not affect messages. Home answers it even while the connection is lent.
     Look,
-    /// The same, and reads wait for so long from then on.
+    /// Set the receive timeout. Home answers even while the connection is lent.
     Limit(Limit),
     Close,
-    /// The socket waits from now on, or does not.
+    /// Switch the socket to blocking (true) or non-blocking mode.
     Wait(bool),
-    /// Only home can answer it, when it has the connection back. The socket stays as it is.
+    /// A request that home must answer after taking the connection back. The socket can be lent again.
     Ask,
-    /// The same, and from then on other processes may have the socket, or it behaves in a way that is not known here.
+    /// Like `Ask`, but the socket cannot be lent again: it may become shared, or behave in a way that the
+    /// node does not emulate.
     Change,
 }
 
 impl Wish {
-    /// What an operation wants.
+    /// Classifies an operation on a home object.
     pub fn of(header: &HandleHeader, data: &[u8]) -> Self {
         let argument = header.argument.get();
         match HandleOp::from_wire(header.op.get()) {
@@ -99,7 +102,7 @@ impl Wish {
             Some(HandleOp::Receive) => Self::of_receive(argument as i32, data).unwrap_or(Self::Ask),
             Some(HandleOp::Stat | HandleOp::FileSystem | HandleOp::Name | HandleOp::GetFlags) => Self::Look,
             Some(HandleOp::Close) => Self::Close,
-            // Signals tell of what arrives at home.
+            // With `O_ASYNC`, signals are raised only for data that arrives at home.
             Some(HandleOp::SetFlags) if argument & libc::O_ASYNC as u64 == 0 => {
                 Self::Wait(argument & libc::O_NONBLOCK as u64 == 0)
             }
@@ -108,14 +111,14 @@ impl Wish {
         }
     }
 
-    /// What a call with these buffers wants.
+    /// Classifies a forwarded system call from its header and buffers.
     pub fn of_call(header: &CallHeader, buffers: &[u8]) -> Self {
         match header.number.get() {
             nr::CONNECT | nr::GETSOCKNAME | nr::GETPEERNAME | nr::GETSOCKOPT => Self::Look,
             nr::SETSOCKOPT if header.arguments[1].get() as i32 == libc::SOL_SOCKET => {
                 match header.arguments[2].get() as i32 {
                     libc::SO_RCVTIMEO | SO_RCVTIMEO_NEW => limit_of(header, buffers),
-                    // Writes do not wait here.
+                    // Writes never block on the node.
                     libc::SO_SNDTIMEO | SO_SNDTIMEO_NEW | libc::SO_SNDBUF | libc::SO_RCVBUF => Self::Look,
                     _ => Self::Change,
                 }
@@ -148,7 +151,7 @@ impl Wish {
     }
 }
 
-/// What `setsockopt(SO_RCVTIMEO)` wants. Home says whether that can be.
+/// Parses the timeout of `setsockopt(SO_RCVTIMEO)`. Validation is left to home.
 fn limit_of(header: &CallHeader, buffers: &[u8]) -> Wish {
     let buffers = wire::decode_buffers(header.buffers.get(), buffers).unwrap_or_default();
     let value = buffers.iter().find(|buffer| buffer.argument == 3);
@@ -164,18 +167,18 @@ fn limit_of(header: &CallHeader, buffers: &[u8]) -> Wish {
         (Ok(seconds), Ok(micros)) => {
             Some(Duration::from_secs(seconds).saturating_add(Duration::from_micros(micros)))
         }
-        // In the past.
+        // A negative timeout expires immediately.
         _ => Some(Duration::ZERO),
     })
 }
 
-/// What a connection is ready for: whoever writes never waits here.
+/// Returns the poll events of a lent connection, which is always writable.
 pub(super) fn ready(has_next: bool) -> u32 {
     if has_next { WRITABLE | READABLE } else { WRITABLE }
 }
 
 impl Read {
-    /// The answer that has this message.
+    /// Builds the reply that delivers the message `body` to this read.
     pub fn answer(self, body: &[u8]) -> Vec<u8> {
         let data = &body[..body.len().min(self.room)];
         let wants_length = self.flags.is_some_and(|flags| flags & libc::MSG_TRUNC != 0);
@@ -203,7 +206,7 @@ impl Read {
 }
 
 impl Request {
-    /// The answer to one that was interrupted.
+    /// Builds the `EINTR` reply for this request.
     pub fn interrupted(&self) -> Vec<u8> {
         let result = -i64::from(libc::EINTR);
         match self.kind {
@@ -212,13 +215,13 @@ impl Request {
             }
             .as_bytes()
             .to_vec(),
-            // As the kernel does if the socket has a time limit.
+            // The kernel does not restart calls on a socket that has a timeout.
             _ => answer_with(result, self.until.map_or(0, |_| note::NO_RESTART)),
         }
     }
 }
 
-/// The answer to an operation: a value, or a negated errno.
+/// Builds an operation reply from a value or a negated errno.
 pub(super) fn answer(result: i64) -> Vec<u8> {
     answer_with(result, 0)
 }
@@ -233,7 +236,7 @@ fn answer_with(result: i64, notes: u32) -> Vec<u8> {
     head.as_bytes().to_vec()
 }
 
-/// The place of a mailbox's socket, `NAME/ROLE`, if this address can be one.
+/// Returns `NAME/ROLE` if `address` has the form of a mailbox socket's path.
 pub(super) fn place_of(address: &[u8]) -> Option<String> {
     let (family, path) = address.split_first_chunk::<2>()?;
     let path = path.split(|byte| *byte == 0).next()?;
@@ -245,7 +248,7 @@ pub(super) fn place_of(address: &[u8]) -> Option<String> {
     is_one.then(|| format!("{name}/{role}"))
 }
 
-/// What a client does that has connected to the socket of this name in a mailbox's directory.
+/// Returns the client role implied by a socket's file name in a mailbox directory.
 pub(super) fn role_of(name: &str) -> Option<Role> {
     match name {
         "send" => Some(Role::Sender),

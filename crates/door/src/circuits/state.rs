@@ -1,4 +1,4 @@
-//! What a session knows of its guests' connections to mailboxes, and what becomes of requests about them.
+//! Tracks the mailbox connections of a session's guests and routes requests on them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -17,24 +17,24 @@ use crate::Doors;
 /// A guest's connection to a mailbox.
 #[derive(Debug)]
 pub(super) struct Socket {
-    /// The process that has connected.
+    /// The process that connected the socket.
     pub pid: u32,
-    /// `NAME/ROLE`.
+    /// The mailbox name and client role, as `NAME/ROLE`.
     pub place: String,
     /// Requests that home has not answered.
     pub asked: Vec<Asked>,
-    /// Messages that its process has written to it, and read from it.
+    /// Number of messages written to and read from the socket.
     pub written: u64,
     pub read: u64,
-    /// Calls on it wait (no `O_NONBLOCK`).
+    /// Whether the socket is blocking (no `O_NONBLOCK`).
     pub waits: bool,
-    /// For how long its reads do (`SO_RCVTIMEO`).
+    /// Receive timeout (`SO_RCVTIMEO`).
     pub limit: Limit,
-    /// It may be in others' hands, or behave in a way that is not known here.
+    /// The socket cannot be lent: it may be shared, or behave in a way that the node does not emulate.
     pub is_changed: bool,
-    /// Its process is about to go to another node.
+    /// The owning process is about to migrate.
     pub is_leaving: bool,
-    /// Its process has closed it, and home does not know that yet.
+    /// The owning process has closed the socket, but home does not know yet.
     pub is_closed: bool,
     pub lent: Option<Lent>,
 }
@@ -43,31 +43,31 @@ pub(super) struct Socket {
 #[derive(Debug)]
 pub(super) struct Asked {
     pub request: Request,
-    /// It has gone home. Before that home cannot interrupt it.
+    /// The request has been written to the link. Until then it cannot be cancelled at home.
     pub is_sent: bool,
-    /// It is to be interrupted there, so that it waits here.
+    /// The request is being cancelled at home so that it can wait on the node instead.
     is_taken_back: bool,
-    /// The same because a signal wants its caller.
+    /// The request is being cancelled because its thread has a signal.
     is_cancelled: bool,
-    /// The same because its time is over.
+    /// The request is being cancelled because it timed out.
     pub is_late: bool,
 }
 
 impl Asked {
-    /// Whether home is to interrupt it.
+    /// Returns whether the request must be cancelled at home.
     fn is_unwanted(&self) -> bool {
         self.is_taken_back || self.is_cancelled || self.is_late
     }
 }
 
-/// How far the loan of a connection has got.
+/// State of a connection that home has lent to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// What was asked before is on its way.
+    /// Requests issued before the loan are still in flight.
     Beginning,
-    /// Messages do not pass home.
+    /// Messages bypass home.
     Open,
-    /// Home has it again, and does not know yet what is to become of requests.
+    /// Home has recalled the connection. Requests are held until the return is complete.
     Over,
 }
 
@@ -77,31 +77,31 @@ pub(super) struct Lent {
     pub role: Role,
     pub stage: Stage,
     pub end: End,
-    /// By which channel the other end is reached; 0: it is here.
+    /// Number of the channel to the peer endpoint, or 0 if the peer is in this session.
     pub way: u64,
-    /// That has begun, too.
+    /// The peer endpoint is known to be open.
     pub is_met: bool,
-    /// Home has been asked to take it back.
+    /// Home has been asked to take the connection back.
     pub gives_up: bool,
-    /// Those who wait for a message, and what has to wait until home has it back.
+    /// Reads waiting for a message, and requests held until home has the connection back.
     pub readers: VecDeque<(Request, Read)>,
     pub held: VecDeque<Request>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// By handle.
+    /// Mailbox sockets by handle.
     pub sockets: HashMap<u64, Socket>,
-    /// The handles of those that are lent, by the number of the end.
+    /// Handles of lent sockets, by endpoint number.
     pub ends: HashMap<u64, u64>,
-    /// To other nodes, by the numbers that home has given them.
+    /// Connections to peer nodes, by the number that home assigned.
     pub ways: HashMap<u64, Way>,
-    /// When those that wait for a limited time are looked at next.
+    /// Time of the next check for timed-out reads.
     pub next_limit: Option<Instant>,
     pub tasks: Vec<Task>,
 }
 
-/// Whether anybody still waits for the answer to a request.
+/// Returns whether a guest still waits for the reply to request `id`.
 fn is_awaited(doors: &Doors, id: u64) -> bool {
     match id & FILE_ID {
         0 => doors.has_call(id),
@@ -110,7 +110,7 @@ fn is_awaited(doors: &Doors, id: u64) -> bool {
 }
 
 impl Socket {
-    /// One that this process connects, and that waits.
+    /// Creates the state for a blocking socket connected by process `pid`.
     pub fn new(pid: u32, place: String) -> Self {
         Self {
             pid,
@@ -134,13 +134,13 @@ impl State {
         self.sockets.get_mut(handle)?.lent.as_mut()
     }
 
-    /// Forgets those whose guests have ended without closing them.
+    /// Removes sockets whose guests exited without closing them.
     pub fn forget_ended(&mut self, doors: &Doors) {
         self.sockets
             .retain(|_, socket| socket.lent.is_some() || doors.mount.guests.leader_of(socket.pid).is_some());
     }
 
-    /// Has home take a connection back, if it has lent it.
+    /// Asks home to take a connection back if it is currently lent.
     pub fn give_up(&mut self, handle: u64) {
         if let Some(lent) = self
             .sockets
@@ -152,7 +152,7 @@ impl State {
         }
     }
 
-    /// Answers a request, keeps it, or has it sent home.
+    /// Answers a request locally, holds it, or forwards it to home.
     pub fn take(&mut self, doors: &Doors, handle: u64, mut request: Request, wish: Wish) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -191,12 +191,12 @@ impl State {
                         let number = lent.number;
                         socket.written += 1;
                         let answer = answered(length);
-                        // The reader first: the writer goes on by itself.
+                        // Wake the reader before answering the writer.
                         if let Some(packet) = packet {
                             self.say(doors, number, packet);
                         }
                         self.tasks.push(answer);
-                        // A server that has answered gets the next call.
+                        // A server that has replied may receive the next call.
                         return self.serve(doors, handle);
                     }
                     Err(_) => lent.held.push_back(request),
@@ -214,10 +214,10 @@ impl State {
         self.give_up(handle);
     }
 
-    /// A request goes home.
+    /// Queues a request for sending to home, and tracks it until the reply arrives.
     fn send(&mut self, handle: u64, mut request: Request) {
         let frame = match request.read {
-            // It may come back here.
+            // Keep the frame: a read may be pulled back to the node and sent again.
             Some(_) => request.frame.clone(),
             None => std::mem::take(&mut request.frame),
         };
@@ -235,7 +235,7 @@ impl State {
         }
     }
 
-    /// A request has gone home. True if it is to be interrupted there.
+    /// Records that a request has been sent home. Returns true if it must now be cancelled there.
     pub fn note_sent(&mut self, id: u64) -> bool {
         let mut all = self.sockets.values_mut().flat_map(|socket| &mut socket.asked);
         let Some(asked) = all.find(|asked| asked.request.id == id) else {
@@ -245,11 +245,12 @@ impl State {
         asked.is_unwanted()
     }
 
-    /// A signal wants the caller of a request. False if home has the request, and is to be asked to interrupt it.
+    /// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the
+    /// request at home.
     pub fn interrupt(&mut self, id: u64) -> bool {
         for socket in self.sockets.values_mut() {
             if let Some(asked) = socket.asked.iter_mut().find(|asked| asked.request.id == id) {
-                // One that has not gone yet is interrupted when it has.
+                // An unsent request is cancelled right after it is sent.
                 let is_seen_to = !asked.is_sent || asked.is_unwanted();
                 asked.is_cancelled = true;
                 return is_seen_to;
@@ -271,7 +272,8 @@ impl State {
         false
     }
 
-    /// Home has answered a request. True if nobody else is to hear that: it was interrupted so that it waits here.
+    /// Processes home's reply to a request. Returns true if the reply is consumed because the node cancelled
+    /// the request itself, to serve it locally or on timeout.
     pub fn hear_answer(&mut self, doors: &Doors, id: u64, result: i64) -> bool {
         let of_id = |asked: &Asked| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
@@ -298,7 +300,7 @@ impl State {
                     lent.readers.push_back((asked.request, read));
                     self.note_limit(until);
                 }
-                // It was too late for that.
+                // The loan has already ended, so resend the request.
                 _ => self.send(handle, asked.request),
             }
         } else if result >= 0 {
@@ -310,7 +312,7 @@ impl State {
         is_own
     }
 
-    /// Home lends the connection to which this description fits, if it is certain which one that is.
+    /// Accepts home's loan of the connection described by `wanted`, provided that exactly one socket matches.
     pub fn lend(&mut self, doors: &Doors, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(doors);
         let Some(role) = wanted.place.rsplit('/').next().and_then(role_of) else {
@@ -323,7 +325,7 @@ impl State {
             Role::Sender | Role::Caller => socket.written,
             Role::Receiver | Role::Server => socket.read,
         };
-        // Another one, for which home knows nothing of yet, has not so many behind it.
+        // A newer socket that home has not seen yet would have a lower message count.
         let only = match (found.next(), found.next()) {
             (Some((handle, socket)), None) if count(socket) >= wanted.messages && socket.lent.is_none() => {
                 Some((*handle, socket))
@@ -350,7 +352,7 @@ impl State {
         self.try_to_begin(doors, handle);
     }
 
-    /// Has messages pass here if nothing is under way any more.
+    /// Starts serving a lent connection on the node if no request is in flight any more.
     fn try_to_begin(&mut self, doors: &Doors, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -381,7 +383,7 @@ impl State {
         self.meet(doors, number);
     }
 
-    /// An end that has begun tells the other, if that has, too. Then both say what there is.
+    /// Announces an open endpoint to its peer. Once both are open, they exchange their queued messages.
     fn meet(&mut self, doors: &Doors, number: u64) {
         let nothing = Packet {
             number: 0,
@@ -394,7 +396,7 @@ impl State {
         }
     }
 
-    /// An end says something to the other.
+    /// Sends a packet from endpoint `number` to its peer, if the peer is open.
     fn say(&mut self, doors: &Doors, number: u64, packet: Packet) {
         match self.lent(number).map(|lent| (lent.is_met, lent.way)) {
             Some((true, 0)) => self.deliver(doors, number ^ 1, packet),
@@ -407,7 +409,7 @@ impl State {
         let Some(way) = self.ways.get_mut(&way) else {
             return;
         };
-        // What is held has not been counted.
+        // A frame that the link writer is holding back has not been counted yet.
         let traffic = (!doors.mount.writer.holds()).then(|| doors.circuits.traffic.now());
         if let Some(mark) = way.say(to, packet, traffic) {
             self.tasks.push(Task::Mark(way.channel.number, mark));
@@ -415,7 +417,7 @@ impl State {
         self.tasks.push(Task::Flush(Arc::clone(&way.channel)));
     }
 
-    /// An end hears what the other says.
+    /// Delivers a packet from the peer to endpoint `number`.
     fn deliver(&mut self, doors: &Doors, number: u64, packet: Packet) {
         let Some(lent) = self.lent(number).filter(|lent| lent.stage == Stage::Open) else {
             return;
@@ -430,7 +432,7 @@ impl State {
             return;
         };
         if is_new {
-            // It may have begun before this one.
+            // The peer may have opened later and missed this endpoint's announcement.
             self.meet(doors, number);
             packets
                 .into_iter()
@@ -442,7 +444,7 @@ impl State {
         }
     }
 
-    /// Another node says something.
+    /// Handles a message from a peer node, buffering it until its ordering mark arrives.
     pub fn hear_peer(&mut self, doors: &Doors, number: u64, said: Said) {
         let Some(way) = self.ways.get_mut(&number) else {
             return;
@@ -454,7 +456,7 @@ impl State {
         }
     }
 
-    /// Home has passed on a mark of another node.
+    /// Records an ordering mark relayed by home, and delivers the messages that waited for it.
     pub fn pass_mark(&mut self, doors: &Doors, number: u64, mark: u64) {
         if let Some(way) = self.ways.get_mut(&number) {
             way.marks.pass(mark);
@@ -464,14 +466,14 @@ impl State {
         }
     }
 
-    /// It can speak to ends that are lent together with its own only.
+    /// Delivers a peer node's message, but only to an endpoint that home has paired with that node.
     fn accept(&mut self, doors: &Doors, way: u64, said: Said) {
         if self.lent(said.end).is_some_and(|lent| lent.way == way) {
             self.deliver(doors, said.end, said.packet);
         }
     }
 
-    /// A channel is no more: what it has carried passes home again.
+    /// Closes a node-to-node channel and returns the connections that used it to home.
     pub fn part(&mut self, number: u64) {
         let Some(way) = self.ways.remove(&number) else {
             return;
@@ -484,7 +486,7 @@ impl State {
         handles.into_iter().for_each(|handle| self.give_up(handle));
     }
 
-    /// Gives those who wait what is there.
+    /// Delivers available messages to a socket's blocked readers and wakes its pollers.
     fn serve(&mut self, doors: &Doors, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -524,19 +526,19 @@ impl State {
         }
     }
 
-    /// A connection is home's again.
+    /// Marks a connection as returned to home.
     pub fn end_loan(&mut self, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
         socket.lent = None;
-        // Its process may connect another one to the same place, and that has to be the only one.
+        // The process may reconnect to the same mailbox, and `lend` requires a unique match.
         if socket.is_closed {
             self.sockets.remove(&handle);
         }
     }
 
-    /// Sends home what has waited here; false if there was nothing.
+    /// Forwards a socket's blocked reads and held requests to home. Returns false if there were none.
     pub fn send_held(&mut self, handle: u64) -> bool {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return false;

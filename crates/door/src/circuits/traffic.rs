@@ -1,7 +1,8 @@
-//! Tells home which messages were read, and counts the frames on the link to home.
+//! Reports read messages to home, and counts the frames on the link to home.
 //!
-//! Home's log has every message that is read. Nobody waits for that, so home hears of it with whatever goes there next, and so before anything that the message's reader does then; or after a
-//! moment if nothing does.
+//! Home logs every message that is read. Readers do not wait for this: reports are piggybacked on the next
+//! frame to home, so they precede anything the reader does afterwards. If no frame follows, they are sent
+//! after a short delay.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,30 +15,30 @@ use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::PassedMessage;
 use zerocopy::IntoBytes;
 
-/// Longest time until home hears of a message that was read.
+/// Maximum delay before a read message is reported to home.
 const UNTOLD_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Most messages of which it has not heard. Of further ones it is told at once.
+/// Maximum size of buffered read reports. Further reports are sent immediately.
 const UNTOLD_BYTES_MAX: usize = 4096 * size_of::<PassedMessage>();
 
 thread_local! {
-    /// This thread writes what belongs to circuits.
+    /// Set while this thread writes circuit control frames, which are not counted.
     static IS_OWN: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Counts what goes to home and comes from there.
+/// Counts the frames exchanged with home and buffers reports of read messages.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
     untold: Mutex<Untold>,
 }
 
-/// Messages that were read, of which home has not heard.
+/// Read messages that have not been reported to home yet.
 #[derive(Debug, Default)]
 struct Untold {
-    /// [`PassedMessage`]s.
+    /// Encoded [`PassedMessage`] records.
     passed: Vec<u8>,
-    /// When it hears of them at the latest; set until then, whether there are any left or not.
+    /// Deadline for sending the reports. It stays set until it expires, even if they were sent earlier.
     due: Option<Instant>,
 }
 
@@ -46,17 +47,18 @@ impl Traffic {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// A frame has come from home, or goes there.
+    /// Counts a frame sent to or received from home.
     pub fn count(&self) {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The frame that was counted last was about circuits: no guest sees anything of it.
+    /// Undoes the count for a circuit control frame, which has no effect visible to guests.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// A message was read from an end. Gives when [`tell`](Self::tell) is to be called, if nobody knows that yet.
+    /// Records that a message was read from endpoint `end`. Returns when to call [`tell`](Self::tell), unless
+    /// that is already scheduled.
     pub(super) fn pass(&self, writer: &Writer, end: u64, bytes: u32) -> Result<Option<Instant>, LinkError> {
         let message = PassedMessage {
             end: end.into(),
@@ -76,14 +78,15 @@ impl Traffic {
         Ok(untold.due)
     }
 
-    /// Tells home if that is due. Gives when this is to be called again.
+    /// Sends the buffered read reports to home if they are due. Returns when to call this again.
     pub(super) fn tell(&self, writer: &Writer, now: Instant) -> Option<Instant> {
         let mut untold = self.untold();
         if untold.due.is_some_and(|due| due <= now) {
             untold.due = None;
             if !untold.passed.is_empty() {
                 drop(untold);
-                // If the link has ended, nobody wants to know. If it has no room, what goes next takes them along.
+                // Errors do not matter: either the link has closed, or it is full and the next frame carries
+                // the reports.
                 let _ = uncounted(|| writer.write_ahead());
                 untold = self.untold();
             }
@@ -99,7 +102,7 @@ impl Traffic {
     }
 }
 
-/// What `write` writes to the link is not counted.
+/// Runs `write` without counting the frames that it writes to the link.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     IS_OWN.set(true);
     let written = write();

@@ -1,4 +1,4 @@
-//! Where a message lies in a guest's memory.
+//! Scatter-gather access to socket messages in guest memory.
 
 use afield_abi::sockets::{CountedMessage, Message, Piece};
 use afield_link::message::MESSAGES_MAX;
@@ -7,15 +7,15 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::leases::Lease;
 use crate::sys::{errno, memory};
 
-/// Where a message is in the guest's memory.
+/// The buffers of a socket message in guest memory.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     pub(super) name: Option<(u64, usize)>,
     pub(super) control: (u64, usize),
     pub(super) pieces: Vec<Piece>,
-    /// Bytes of all pieces.
+    /// Total length of all iovecs.
     pub(super) total: usize,
-    /// Address of its `struct msghdr`, if it has one.
+    /// Address of the `struct msghdr`, if the call has one.
     pub(super) header: Option<u64>,
 }
 
@@ -36,9 +36,9 @@ pub(super) fn write_bytes(tid: i32, address: u64, bytes: &[u8]) -> Result<(), i3
 }
 
 impl Layout {
-    /// Of `sendto` and `recvfrom`.
+    /// Creates the single-buffer layout of `sendto` and `recvfrom`.
     pub(super) fn flat(base: u64, length: u64, name: Option<(u64, usize)>) -> Self {
-        // As the kernel cuts every transfer.
+        // The kernel caps every transfer at `MAX_RW_COUNT`.
         let length = length.min(0x7fff_f000);
         Self {
             name,
@@ -49,7 +49,7 @@ impl Layout {
         }
     }
 
-    /// Of a `struct msghdr`.
+    /// Reads a layout from a `struct msghdr` in guest memory.
     pub(super) fn read(tid: i32, address: u64) -> Result<Self, i32> {
         let header: Message = read_struct(tid, address)?;
         if header.piece_count > MESSAGES_MAX as u64 {
@@ -89,7 +89,7 @@ impl Layout {
         })
     }
 
-    /// The bytes from `start`, at most `limit`.
+    /// Reads up to `limit` bytes of the message, from offset `start`.
     pub(super) fn gather(&self, tid: i32, start: usize, limit: usize) -> Result<Vec<u8>, i32> {
         let mut bytes = Vec::with_capacity((self.total - start).min(limit));
         for (base, length) in self.spans(start, limit) {
@@ -104,7 +104,7 @@ impl Layout {
         self.scatter_behind(tid, 0, bytes)
     }
 
-    /// Puts bytes there from `start` on.
+    /// Writes `bytes` to the message's buffers, from offset `start`.
     pub(super) fn scatter_behind(&self, tid: i32, start: usize, bytes: &[u8]) -> Result<(), i32> {
         let mut rest = bytes;
         for (base, length) in self.spans(start, bytes.len()) {
@@ -115,7 +115,7 @@ impl Layout {
         Ok(())
     }
 
-    /// The bytes from `start`, as many as the place has, put there.
+    /// Fills the shared buffer `lease` with the message's bytes from offset `start`.
     pub(super) fn gather_to(&self, tid: i32, start: usize, lease: &Lease) -> Result<(), i32> {
         let mut done = 0;
         for (base, length) in self.spans(start, lease.place().1) {
@@ -136,13 +136,14 @@ impl Layout {
         Ok(())
     }
 
-    /// Whether the contents have a place; whoever has none must not take what others could read.
+    /// Returns whether the first buffer is mapped. A receive into invalid memory must not consume data that
+    /// other readers could get.
     pub(super) fn has_place(&self, tid: i32) -> bool {
         let first = self.pieces.iter().find(|piece| piece.length > 0);
         first.is_none_or(|piece| memory::read(tid, piece.base, &mut [0]).is_ok())
     }
 
-    /// Addresses and lengths of `limit` bytes from `start`.
+    /// Returns the addresses and lengths that cover `limit` bytes from offset `start`.
     pub(super) fn spans(&self, start: usize, limit: usize) -> impl Iterator<Item = (u64, usize)> {
         let (mut skip, mut left) = (start, limit);
         self.pieces.iter().filter_map(move |piece| {
@@ -156,7 +157,7 @@ impl Layout {
     }
 }
 
-/// The messages of a vector of `struct mmsghdr`.
+/// Reads the message layouts from an array of `struct mmsghdr`.
 pub(super) fn read_vector(tid: i32, address: u64, count: u64) -> Result<Vec<Layout>, i32> {
     let count = (count as u32 as usize).min(MESSAGES_MAX) as u64;
     let size = size_of::<CountedMessage>() as u64;
@@ -164,7 +165,7 @@ pub(super) fn read_vector(tid: i32, address: u64, count: u64) -> Result<Vec<Layo
     for index in 0..count {
         match Layout::read(tid, address.wrapping_add(index * size)) {
             Ok(layout) => layouts.push(layout),
-            // The kernel comes to this one later.
+            // The kernel processes the earlier messages before it reaches the invalid entry.
             Err(_) if !layouts.is_empty() => break,
             Err(errno) => return Err(errno),
         }

@@ -1,11 +1,12 @@
-//! Messages of sockets: gathered from the guest's memory, sent or received at home, and scattered into it.
+//! Socket messages: gathered from guest memory, sent or received at home, and scattered into guest memory.
 //!
-//! Sockets of the node's own (`socketpair`) are the node's kernel's. Only what descriptors of home objects travel over them has to be
-//! known here, because whoever gets one needs it at home as well.
+//! Node-local sockets (`socketpair`) are left to the node's kernel. The session only tracks descriptors of
+//! home objects sent over them, because the receiver's deputy needs those objects too.
 //!
-//! The filter cannot see what a descriptor is, so the `send` and `recv` families come here. The session gathers and scatters the guest's
-//! memory, and the deputy makes the call, first without waiting. Options whose value contains a pointer are refused, because the deputy's
-//! kernel would follow it in the deputy; packet filters are passed by value.
+//! The seccomp filter cannot tell what a descriptor refers to, so the `send` and `recv` families are always
+//! intercepted. The session copies guest memory, and the deputy executes the call, non-blocking at first.
+//! Socket options whose value contains a pointer are rejected, because home's kernel would dereference it in
+//! the deputy. Packet filters are passed by value.
 
 mod layout;
 pub mod promotion;
@@ -32,23 +33,24 @@ use crate::installer::Gift;
 use crate::sys::errno;
 use crate::sys::seccomp::{Answer, Notification};
 
-/// A test that starts a program, or closes one end of a connection and looks at the other, holds this lock meanwhile: until the program is executed it has all
-/// descriptors of the tests' process.
+/// Held by tests that spawn a program, or that close one end of a connection and inspect the other. Until
+/// `execve`, a child holds all descriptors of the test process.
 #[cfg(test)]
 static STARTING: Mutex<()> = Mutex::new(());
 
-/// Bytes of a message that are sent, or received, at a time. More is sent piece by piece, as it would be on a stream; a datagram of that
-/// size there is not.
+/// Maximum number of bytes sent or received per request. Larger messages are split as on a stream; no
+/// datagram is this large.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// What becomes of a call that sends or receives if it is interrupted at home.
+/// Returns the restart behaviour of a send or receive call that is interrupted at home.
 fn restart(notification: &Notification) -> Restart {
     let row = syscalls::row(notification.number as u32);
     row.map_or(Restart::Always, |row| row.restart(&notification.arguments))
 }
 
 impl Door {
-    /// Options whose value is more than bytes, and errors that home does not know of; `None` for all others.
+    /// Handles socket options whose value is not plain bytes, and `SO_ERROR` for errors pending on the node.
+    /// Returns `None` for all other options.
     pub(crate) fn set_option(
         &mut self,
         notification: &Notification,
@@ -119,7 +121,7 @@ impl Door {
         later(self.doors.begin(call, false, send)).map(Some)
     }
 
-    /// `getsockopt(SO_PEERPIDFD)`: the value is a new descriptor.
+    /// Handles `getsockopt(SO_PEERPIDFD)`, whose value is a new descriptor.
     fn peer_process(
         &mut self,
         notification: &Notification,
@@ -131,7 +133,7 @@ impl Door {
         let length = usize::try_from(length)
             .map_err(|_| libc::EINVAL)?
             .min(size_of::<i32>());
-        // Before there is a descriptor that could not be named.
+        // Check that the buffer is writable before creating a descriptor whose number could not be returned.
         let there = read_bytes(tid, place, length)?;
         write_bytes(tid, place, &there)?;
         if !has_room(tid) {

@@ -1,4 +1,4 @@
-//! The calls that receive.
+//! `recvfrom`, `recvmsg` and `recvmmsg`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use crate::sys::{errno, memory};
 use crate::trace::{self, Answered, Order};
 
 impl Door {
-    /// The calls that receive.
+    /// Handles `recvfrom`, `recvmsg` and `recvmmsg`.
     pub(crate) fn receive(
         &mut self,
         notification: &Notification,
@@ -37,7 +37,7 @@ impl Door {
             if number != nr::RECVFROM
                 && let Some(process) = self.doors.mount.guests.lock().process_mut(pid)
             {
-                // Descriptors may come, of what the process has already.
+                // The message may carry duplicates of descriptors that the process already has.
                 process.duplicates.add_any();
             }
             return Ok(Verdict::Answer(Answer::Continue));
@@ -106,7 +106,8 @@ impl Door {
             let control = layout.control.1.min(CONTROL_BYTES_MAX).min(left);
             let data = layout.total.min(limit).min(left - control);
             if !rooms.is_empty() && data < layout.total.min(limit) {
-                // As much as fits: fewer messages than there is room for are no error.
+                // Request only the messages that fit in one reply; `recvmmsg` may return fewer than asked
+                // for.
                 break;
             }
             left -= control + data;
@@ -128,7 +129,7 @@ impl Door {
         };
         let request = message::encode_wanted(&wanted);
         let lease = match (&self.doors.mount.leases, &wanted.rooms[..]) {
-            // What is told of a message that is cut is more than is put there.
+            // With `MSG_TRUNC`, the reported length can exceed the data in the shared buffer.
             (Some(leases), [room]) if !many && flags & libc::MSG_TRUNC as u32 == 0 => leases.lend(room.data),
             _ => None,
         };
@@ -191,7 +192,7 @@ impl Door {
         later(doors.begin(call, true, send))
     }
 
-    /// Receives what home has told of already; nothing only if the caller does not wait.
+    /// Serves a receive from the read-ahead buffer. Returns `Read::Nothing` only for a non-blocking call.
     fn receive_ahead(
         &self,
         (tid, pid): (i32, u32),
@@ -232,7 +233,7 @@ impl Door {
         })
     }
 
-    /// Receives into memory that does not exist: waits and fails as any, but leaves everything where it is.
+    /// Handles a receive into unmapped memory. It blocks and fails as usual, but consumes no data.
     fn receive_nowhere(
         &mut self,
         notification: &Notification,
@@ -278,7 +279,7 @@ impl Door {
     }
 }
 
-/// Receives the next part of a message for who wants all of it, and more than comes with one answer.
+/// Receives the next chunk of a `MSG_WAITALL` read that is too large for one reply.
 fn receive_rest(
     doors: &Arc<Doors>,
     mut call: Call,
@@ -335,35 +336,36 @@ fn receive_rest(
     })
 }
 
-/// A time limit that has been checked, as far as clocks reach.
+/// Converts a validated `timespec` to a duration, clamped so that the deadline cannot overflow.
 fn bound_of(time: [i64; 2]) -> Duration {
     const SECONDS_MAX: u64 = 1 << 32;
     Duration::new(time[0].unsigned_abs().min(SECONDS_MAX), time[1] as u32)
 }
 
-/// What a call that receives is to find in its memory.
+/// Describes where the results of a receive call go in guest memory.
 struct Received {
     layouts: Vec<Layout>,
     wanted: Wanted,
-    /// Where `recvfrom` wants the address's length.
+    /// Address of the `addrlen` argument of `recvfrom`.
     from: Option<u64>,
-    /// Address of the `struct mmsghdr`s of `recvmmsg`.
+    /// Address of the `struct mmsghdr` array of `recvmmsg`.
     vector: Option<u64>,
-    /// Where it wants to know how much of its time is left, and when none is.
+    /// Address of the `recvmmsg` timeout, which receives the remaining time, and the deadline.
     bound: Option<(u64, Instant)>,
     how: How,
 }
 
-/// How descriptors are received.
+/// Options for installing received descriptors.
 #[derive(Debug, Clone, Copy)]
 struct How {
     cloexec: bool,
-    /// They will come again.
+    /// `MSG_PEEK`: the descriptors will be received again.
     peek: bool,
 }
 
 impl Received {
-    /// Puts it there. What is left to be done with the descriptors.
+    /// Writes the reply to guest memory. Returns the work on received descriptors that is left for the
+    /// tracer.
     fn put(&self, doors: &Arc<Doors>, call: &Call, reply: &Reply) -> Result<trace::Received, i32> {
         let received = trace::Received {
             sockets: Vec::new(),
@@ -387,7 +389,7 @@ impl Received {
         put.map(|()| installed.received)
     }
 
-    /// Writes them to the guest's memory, and gives it the descriptors in them.
+    /// Writes the messages to guest memory and installs the descriptors that they carry.
     fn put_messages(
         &self,
         doors: &Arc<Doors>,
@@ -435,17 +437,17 @@ impl Received {
     }
 }
 
-/// Descriptors that have come with messages, on their way into the guest.
+/// Tracks the installation of received descriptors in a guest.
 struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
-    /// What is left to be done with them.
+    /// Work on the installed descriptors that is left for the tracer.
     received: trace::Received,
 }
 
 impl Installed<'_> {
-    /// Gives the guest the descriptors of a message and puts their numbers into its ancillary data, which is cut where there is no
-    /// room for more; then false.
+    /// Installs a message's descriptors and writes their numbers into its ancillary data. If not all can be
+    /// installed, truncates the data and returns false.
     fn put(&mut self, doors: &Arc<Doors>, call: &Call, control: &mut Vec<u8>, how: How) -> bool {
         let Ok(pieces) = sockets::controls(control) else {
             control.clear();
@@ -484,7 +486,8 @@ impl Installed<'_> {
                 }
             }
             if placed < places.len() {
-                // As the kernel does when the table is full: what there is, and no more.
+                // Like the kernel with a full descriptor table, report only the descriptors that were
+                // installed.
                 let length = sockets::CONTROL_HEAD_BYTES + placed * 4;
                 let end = if placed == 0 {
                     piece.start
@@ -503,17 +506,17 @@ impl Installed<'_> {
     }
 }
 
-/// Lets go of an object that has come, and that the guest does not get.
+/// Releases a received object that will not be installed in the guest.
 fn release(doors: &Doors, call: &Call, object: &message::Object, how: How) {
     match (object.promise, how.peek) {
         (false, _) => doors.close_object(call.pid, object.handle),
         (true, false) => doors.in_flight.forget(&doors.installer, object.handle),
-        // It comes again when the message is read.
+        // The descriptor is needed again when the message is actually read.
         (true, true) => {}
     }
 }
 
-/// Opens a file for an object that has come, and gives it to the guest.
+/// Installs a descriptor for a received object in the guest.
 fn install(doors: &Arc<Doors>, call: &Call, object: &message::Object, how: How) -> Option<Given> {
     let cloexec = how.cloexec;
     if object.promise {
@@ -551,7 +554,8 @@ fn install(doors: &Arc<Doors>, call: &Call, object: &message::Object, how: How) 
     })
 }
 
-/// Opens a file of home's tree that came from a process at home, where the guest can look names up in it.
+/// Reopens a file received from a process at home by its path in the sandbox, so that the guest can use it
+/// for path lookups.
 fn open(doors: &Doors, call: &Call, flags: u32, place: &message::Place, how: How) -> Option<Given> {
     let sought = Sought {
         inode: place.inode,
@@ -575,7 +579,7 @@ fn open(doors: &Doors, call: &Call, flags: u32, place: &message::Place, how: How
     }
 }
 
-/// Ends a call that has brought descriptors with which something is left to be done.
+/// Completes a receive through the tracer, which finishes setting up the received descriptors.
 fn settle_received(doors: &Doors, call: Call, reply: &Reply, received: trace::Received) {
     if let Some(thread) = doors.mount.guests.lock().thread_mut(call.tid) {
         thread.call = None;

@@ -1,4 +1,4 @@
-//! The calls that send.
+//! `sendto`, `sendmsg` and `sendmmsg`.
 
 use std::ffi::CString;
 use std::os::fd::OwnedFd;
@@ -27,41 +27,42 @@ use crate::sys::inodes::fuse_node;
 use crate::sys::seccomp::{Answer, Notification, descriptor_of};
 use crate::{Doors, circuits};
 
-/// Everything a sending call has to say.
+/// The messages of a send call, with their addresses, ancillary data and attached objects.
 struct Letter {
     layouts: Vec<Layout>,
     names: Vec<Option<Vec<u8>>>,
     controls: Vec<Vec<u8>>,
     objects: Vec<Passed>,
-    /// Which of the objects are files of the world's tree. A guest gets the open file itself.
+    /// The attached objects that are files in the sandbox's tree. A receiving guest gets the same open file.
     files: Vec<File>,
-    /// Which of them are the node's own. Likewise; for anybody else they become home's.
+    /// The attached objects that are node-local. A receiving guest gets the same open file; for other
+    /// receivers they are moved to home.
     private: Vec<Private>,
-    /// Which of the objects wait here for whom the messages reach.
+    /// Resources held for the receiver of the messages.
     kept: Kept,
-    /// Address of the `struct mmsghdr`s of `sendmmsg`.
+    /// Address of the `struct mmsghdr` array of `sendmmsg`.
     vector: Option<u64>,
 }
 
-/// A file of the world's tree that is passed.
+/// A file in the sandbox's tree that is attached to a message.
 #[derive(Debug, Clone, Copy)]
 struct File {
-    /// Which of the objects it is.
+    /// Index among the message's objects.
     index: usize,
-    /// The guest's number for it.
+    /// The sender's descriptor number.
     number: u32,
-    /// What the file service knows it as, if it is one of home's.
+    /// The file service's inode id, if the file is in home's tree.
     node: Option<u64>,
-    /// It can be opened at home by its name.
+    /// Whether home can open the file by path.
     named: bool,
-    /// It is a way only (`O_PATH`).
+    /// Whether the file was opened with `O_PATH`.
     only_path: bool,
-    /// Who gets it at home, and guests, are to have one offset.
+    /// Whether a receiver at home must share the file offset with guests.
     has_offset: bool,
 }
 
-/// What waits for a guest that is to get it, and what the deputy has opened to be sent. If it was not sent it does not wait any
-/// longer: it would keep pipes open.
+/// Guard for a message's in-flight descriptors and for files that the deputy opened to send. Unsent
+/// descriptors are released on drop, because they would keep pipes open.
 struct Kept {
     doors: Arc<Doors>,
     pid: u32,
@@ -70,12 +71,12 @@ struct Kept {
 }
 
 impl Kept {
-    /// It is on its way.
+    /// Marks the message as sent, so that its in-flight descriptors outlive this guard.
     fn sent(&mut self) {
         self.promises.clear();
     }
 
-    /// It does not wait any longer.
+    /// Releases the message's in-flight descriptors.
     fn forget_promises(&mut self) {
         for promise in self.promises.drain(..) {
             self.doors.in_flight.forget(&self.doors.installer, promise);
@@ -93,7 +94,7 @@ impl Drop for Kept {
 }
 
 impl Door {
-    /// The calls that send.
+    /// Handles `sendto`, `sendmsg` and `sendmmsg`.
     pub(crate) fn send(
         &mut self,
         notification: &Notification,
@@ -144,7 +145,7 @@ impl Door {
         };
         for index in 0..letter.layouts.len() {
             let layout = &letter.layouts[index];
-            // The kernel takes longer names of messages as what is longest.
+            // The kernel truncates an overlong `msg_name` to the maximum length.
             let name = layout
                 .name
                 .map(|(address, length)| read_bytes(tid, address, length.min(NAME_BYTES_MAX)))
@@ -177,7 +178,8 @@ impl Door {
         later(send_from(&doors, call, letter, handle, flags, 0))
     }
 
-    /// Sends what home is known to have room for: how much. `None` if home has to be asked.
+    /// Sends without a round trip if the connection has enough write credit. Returns the byte count, or
+    /// `None` if the call must be forwarded.
     fn send_ahead(
         &self,
         (tid, pid): (i32, u32),
@@ -198,7 +200,7 @@ impl Door {
         Ok(written.then_some(data.len()))
     }
 
-    /// Puts indices of home objects into the places of descriptors in ancillary data.
+    /// Replaces the descriptor numbers in ancillary data with indices into the message's object list.
     fn objects_of(&mut self, tid: i32, pid: u32, control: &mut [u8], letter: &mut Letter) -> Result<(), i32> {
         for piece in sockets::controls(control)? {
             if !piece.has_descriptors() {
@@ -221,7 +223,7 @@ impl Door {
         Ok(())
     }
 
-    /// What a guest passes.
+    /// Classifies a descriptor that a guest is passing, and prepares it for sending.
     fn object_of(&mut self, tid: i32, pid: u32, number: u32, letter: &mut Letter) -> Result<Passed, i32> {
         let descriptor = look_up(tid, number).ok_or(libc::EBADF)?;
         if let Some(handle) = self.home_handle(tid, number) {
@@ -262,7 +264,8 @@ impl Door {
         })
     }
 
-    /// On a socket of the node's own. Home objects that travel over it are kept for whom they reach.
+    /// Handles a send on a node-local socket. The agent retains any attached home objects for the receiver's
+    /// deputy.
     fn send_privately(
         &mut self,
         notification: &Notification,
@@ -275,7 +278,7 @@ impl Door {
             nr::SENDMMSG => read_vector(tid, arguments[1], arguments[2]),
             _ => return Ok(EXECUTE),
         };
-        // What is wrong with the call, the kernel says best.
+        // Let the kernel produce the error for an invalid call.
         let Ok(layouts) = layouts else {
             return Ok(EXECUTE);
         };
@@ -316,7 +319,7 @@ impl Door {
     }
 }
 
-/// Open flags with which a file is opened again for somebody at home.
+/// Open flags that are preserved when a file is reopened for a process at home.
 pub(super) const OPENED: u32 = (libc::O_ACCMODE
     | libc::O_APPEND
     | libc::O_NONBLOCK
@@ -325,18 +328,18 @@ pub(super) const OPENED: u32 = (libc::O_ACCMODE
     | libc::O_DIRECTORY
     | libc::O_PATH) as u32;
 
-/// Whether a file opened with these flags is read or written at its offset. Who only appends has no use for one.
+/// Returns whether a file opened with `flags` uses its offset for I/O. A write-only `O_APPEND` file does not.
 fn uses_offset(flags: u64) -> bool {
     let flags = flags as i32;
     let kind = flags & (libc::O_ACCMODE | libc::O_APPEND);
     flags & (libc::O_PATH | libc::O_DIRECTORY) == 0 && kind != libc::O_WRONLY | libc::O_APPEND
 }
 
-/// What names begin with of what is the node's own.
+/// Link target prefixes in `/proc/PID/fd` that identify node-local objects.
 const PRIVATE: [&[u8]; 4] = [b"pipe:[", b"socket:[", b"anon_inode:", b"/memfd:"];
 
-/// A copy of a guest's descriptor of something of the node's own. It must not be a file of the world's root: a session that holds
-/// one cannot end, since closing it is a request to the session.
+/// Duplicates a guest's descriptor for a node-local object. Files on the sandbox's FUSE root are rejected: a
+/// session that held one could not exit, since closing it is a request to the session itself.
 fn copy_of(pid: u32, doors: &Doors, number: i32) -> Result<OwnedFd, i32> {
     let leader = doors.mount.guests.leader_of(pid);
     let leader = leader.ok_or(libc::ESRCH)?;
@@ -348,7 +351,7 @@ fn copy_of(pid: u32, doors: &Doors, number: i32) -> Result<OwnedFd, i32> {
     descriptor_of(leader, number).map_err(|error| errno(&error))
 }
 
-/// Sends what is left of a call's messages; of a single one, `done` bytes are gone.
+/// Sends the rest of a call's messages. For a single message, `done` bytes have already been sent.
 fn send_from(
     doors: &Arc<Doors>,
     mut call: Call,
@@ -402,7 +405,7 @@ fn send_from(
         .zip(&letter.controls)
         .map(|((data, name), control)| Outgoing {
             name: name.as_deref(),
-            // Ancillary data has gone with the first byte.
+            // Ancillary data is sent only with the first chunk.
             control: if done == 0 { control } else { &[] },
             data,
         })
@@ -436,8 +439,8 @@ fn send_from(
     })
 }
 
-/// Sends messages with descriptors to a peer that is a guest, which gets the open files themselves, or to any other, which can have only
-/// what can be opened at home.
+/// Sends messages with descriptors, after determining whether the peer is a guest. A guest gets the same open
+/// files; any other peer can get only objects that exist at home.
 fn send_files(
     doors: &Arc<Doors>,
     mut call: Call,
@@ -470,7 +473,8 @@ fn send_files(
         if is_guest || !doors.mount.guests.has_been(peer) {
             return send_files_to(doors, call, letter, (handle, flags), is_guest, reply);
         }
-        // One that has ended, whose socket others have now; or a process at home that has its number.
+        // The peer is either an exited guest whose socket was inherited, or a process at home that reuses its
+        // pid.
         let call_header = query(&call, nr::KILL, [peer.into(), 0, 0, 0, 0]);
         call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
             call.then = Then::Answer;
@@ -486,7 +490,7 @@ fn send_files(
         });
         fail_unsent(doors, asked, reply);
     }));
-    // `getsockopt(SO_PEERCRED)`: `struct ucred`, which begins with the pid.
+    // `SO_PEERCRED` returns a `struct ucred`, which begins with the pid.
     const CREDENTIALS_BYTES: usize = 12;
     let header = CallHeader {
         buffers: 2.into(),
@@ -511,7 +515,7 @@ fn send_files(
     })
 }
 
-/// A call that the caller's deputy is to make.
+/// Builds the header of an auxiliary system call for the caller's deputy.
 fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> CallHeader {
     CallHeader {
         pid: call.pid.into(),
@@ -523,7 +527,7 @@ fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> C
     }
 }
 
-/// Sends them, to a guest or to any other.
+/// Sends messages with descriptors, once it is known whether the peer is a guest.
 fn send_files_to(
     doors: &Arc<Doors>,
     call: Call,
@@ -567,7 +571,7 @@ fn send_files_to(
                 }
                 return send_files_to(doors, call, letter, to, is_guest, reply);
             }
-            // They are opened again, and each has an offset of its own.
+            // Fall back to reopening the files, each with an independent offset.
             Err(refusal) => debug!("files of {}: {refusal}", call.pid),
         }
         send_private(doors, call, letter, to, reply);
@@ -575,7 +579,8 @@ fn send_files_to(
     promotion::begin_files(doors, call, &files, Box::new(then));
 }
 
-/// The same when files that have an offset are home's objects.
+/// Moves a message's node-local objects to home and sends it. Runs after files with a shared offset have been
+/// promoted.
 fn send_private(doors: &Arc<Doors>, call: Call, mut letter: Letter, to: (u64, u32), reply: Reply) {
     if letter.private.is_empty() {
         return fail_unsent(doors, open_files(doors, call, letter, to), reply);
@@ -595,7 +600,7 @@ fn send_private(doors: &Arc<Doors>, call: Call, mut letter: Letter, to: (u64, u3
     promotion::begin(doors, call, private, Box::new(then));
 }
 
-/// Has the deputy open files that are to be sent, one after the other; then they are sent.
+/// Asks the deputy to open each attached file in turn, then sends the messages.
 fn open_files(
     doors: &Arc<Doors>,
     mut call: Call,
@@ -610,7 +615,7 @@ fn open_files(
                 node: Some(node),
                 ..
             }) => break Some((index, node)),
-            // One of the node's own devices, which home has as well.
+            // A node-local device file, which home opens by the same path.
             Some(_) => {}
         }
     };
@@ -638,7 +643,7 @@ fn open_files(
     })
 }
 
-/// Answers a call that could not go on.
+/// Fails the call with the send error if `outcome` shows that its next step could not be sent.
 fn fail_unsent(doors: &Doors, outcome: Result<(), Unsent>, reply: Reply) {
     if let Err(Unsent {
         errno,
@@ -650,7 +655,8 @@ fn fail_unsent(doors: &Doors, outcome: Result<(), Unsent>, reply: Reply) {
     }
 }
 
-/// Has files wait for the guest that gets them. Those that cannot are opened again.
+/// Asks init to hold the attached files for the receiving guest. Files that cannot be held are reopened by
+/// path.
 fn promise_files(doors: &Doors, pid: u32, letter: &mut Letter) {
     for file in std::mem::take(&mut letter.files) {
         match doors
@@ -666,13 +672,15 @@ fn promise_files(doors: &Doors, pid: u32, letter: &mut Letter) {
     }
 }
 
-/// Of a call some bytes were done before it has failed: its caller hears of those, and the next one why there were not more.
+/// Saves an error that followed a partial transfer. The current call returns the byte count, and the next
+/// call gets the error.
 pub(super) fn keep_failure(doors: &Doors, handle: u64, reply: &Reply) {
     let errno = i32::try_from(-reply.result).unwrap_or(0);
     doors.mount.files.handles.streams.keep_failure(handle, errno);
 }
 
-/// Does the next part of a call of which home has done some bytes already: if that cannot be, these are all.
+/// Starts the next chunk of a partly completed transfer. If that fails, the call returns the `done` bytes
+/// transferred so far.
 pub(super) fn go_on(
     doors: &Arc<Doors>,
     call: Call,
@@ -694,7 +702,7 @@ pub(super) fn go_on(
     }
 }
 
-/// Home has sent some of a call's messages, or the next piece of one.
+/// Handles home's reply to a batch of messages, or to one chunk of a large message.
 fn sent_some(
     doors: &Arc<Doors>,
     call: Call,
@@ -733,7 +741,8 @@ fn sent_some(
     settle(doors, call, &reply);
 }
 
-/// Has the agent keep home objects that travel between guests, one after the other; then the node's kernel sends them.
+/// Asks the agent to retain each home object passed between guests, then lets the node's kernel execute the
+/// send.
 fn share(doors: &Arc<Doors>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
     let Some(handle) = objects.pop() else {
         settle(

@@ -1,4 +1,4 @@
-//! Objects of the node's own that only one guest has: they are made anew on the node that it moves to.
+//! Node-local objects held by a single guest. When the guest migrates, they are recreated on the target node.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -14,25 +14,25 @@ use crate::descriptors::{have_descriptors_come, look_up};
 use crate::sys::compare::same_open_file;
 use crate::sys::seccomp::descriptor_of;
 
-/// A kind of such things, by what a descriptor's link in `/proc/PID/fd` says.
+/// The type of a node-local object, derived from its link in `/proc/PID/fd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// An end of a pipe.
+    /// One end of a pipe.
     Pipe,
-    /// An end of a pair of sockets.
+    /// One end of a socket pair.
     Pair,
-    /// An event counter.
+    /// An eventfd.
     Counter,
-    /// A timer.
+    /// A timerfd.
     Timer,
-    /// A signal descriptor.
+    /// A signalfd.
     Signals,
     /// An `epoll` instance.
     Watches,
 }
 
 impl Kind {
-    /// Of a link.
+    /// Classifies a `/proc/PID/fd` link target.
     pub fn of(link: &[u8]) -> Option<Self> {
         Some(match link {
             b"anon_inode:[eventfd]" => Self::Counter,
@@ -46,7 +46,7 @@ impl Kind {
     }
 }
 
-/// A guest, which is stopped, by its first thread.
+/// Inspects the node-local objects of a stopped guest, identified by its leader thread.
 #[derive(Debug, Clone, Copy)]
 pub struct Apart<'a> {
     pub doors: &'a Doors,
@@ -54,14 +54,15 @@ pub struct Apart<'a> {
 }
 
 impl Apart<'_> {
-    /// The ends of a pair of sockets, by their inodes; 0 for one that is closed.
+    /// Returns the inodes of both ends of a socket pair, with 0 for a closed end.
     pub fn ends_of(&self, link: &[u8]) -> Result<[u64; 2], String> {
         let socket = socket_in(link).ok_or("no socket")?;
         let peers = Peers::of_world(&self.doors.installer).map_err(|refusal| refusal.to_string())?;
         pairs::ends_of(&peers, socket).map_err(|refusal| refusal.to_string())
     }
 
-    /// What another kernel needs to make something that is the same: a [`Making`] with its contents. `ends` are its descriptors that the guest has.
+    /// Serializes an object as a [`Making`] followed by its contents, so that another kernel can recreate it.
+    /// `ends` are the guest's descriptors for it.
     pub fn making(&self, kind: Kind, ends: [Option<u32>; 2], sockets: [u64; 2]) -> Result<Vec<u8>, String> {
         self.look(kind, ends, sockets)
             .map_err(|refusal| refusal.to_string())
@@ -94,7 +95,7 @@ impl Apart<'_> {
                 let packets = flags[1] & libc::O_DIRECT as u32 != 0;
                 let seen = match &files {
                     [Some(reads), _] => contents::of_pipe(reads.as_fd(), packets)?,
-                    // Nobody will read what is in it.
+                    // Without a read end, the contents can never be read.
                     [None, Some(writes)] => contents::InPipe {
                         capacity: rustix::pipe::fcntl_getpipe_size(writes)
                             .map_err(|errno| Refusal::Failed(errno.raw_os_error()))?,
@@ -134,7 +135,8 @@ impl Apart<'_> {
         Ok([making.as_bytes(), &rest].concat())
     }
 
-    /// A guest other than `pid` that has one of these, given by their numbers and links.
+    /// Finds a guest other than `pid` that shares one of `things`, given as descriptor number and link
+    /// target. Returns that number and the guest's pid.
     pub fn other_holder(&self, pid: u32, things: &[(u32, Vec<u8>)]) -> Option<(u32, u32)> {
         for (other, thread) in self.doors.mount.guests.leaders() {
             if other == pid || things.is_empty() {
@@ -151,7 +153,7 @@ impl Apart<'_> {
                 let link = std::fs::read_link(entry.path()).unwrap_or_default();
                 let link = link.into_os_string().into_encoded_bytes();
                 let is_same = |(own, same): &&(u32, Vec<u8>)| {
-                    // The kernel has one name for all counters, and so on.
+                    // Anonymous inodes of one type all have the same name.
                     *same == link
                         && (!link.starts_with(b"anon_inode:")
                             || same_open_file((self.leader, *own), (thread, number)))

@@ -1,4 +1,5 @@
-//! Promotes what a guest that is about to move shares with others: as home's objects they all keep it, wherever they are.
+//! Moves the objects that a migrating guest shares with other guests to home, where all of them can use the
+//! objects from any node.
 
 use std::sync::Arc;
 
@@ -12,19 +13,20 @@ use crate::calls::settle;
 use crate::forwarded::{Call, Reply, Then};
 use crate::trace::Waiting;
 
-/// Descriptors of a guest, by their numbers.
+/// The descriptors that a guest shares with other guests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Common {
-    /// Files of home's tree, and what the file service knows them as.
+    /// Files of home's tree, as descriptor number and file service inode id.
     pub files: Vec<(u32, u64)>,
-    /// What is the node's own.
+    /// Descriptor numbers of node-local objects.
     pub own: Vec<u32>,
 }
 
-/// What is done when they are home's.
+/// Callback that receives the result of moving shared objects to home.
 pub type OnGiven = Box<dyn FnOnce(Result<(), moving::Refusal>) + Send>;
 
-/// Has them become home's while a thread of the guest [waits](crate::trace::ForcedCall::take), which goes on then.
+/// Moves a guest's shared objects to home while one of its threads [waits in an injected
+/// call](crate::trace::ForcedCall::take), then resumes that thread.
 pub fn give_home(
     doors: &Arc<Doors>,
     (pid, waiting): (u32, Waiting),
@@ -64,7 +66,7 @@ pub fn give_home(
         .map(|(index, number)| Private {
             index,
             number,
-            // It is in no message.
+            // The descriptor is not part of a message, so it has no placeholder.
             promise: 0,
         })
         .collect();

@@ -1,4 +1,5 @@
-//! What is in objects that become home's. It is looked at, not taken: until home has it, it may stay where it is.
+//! Reads the contents of objects that are being moved to home. Nothing is consumed, so an object stays intact
+//! if the move fails.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
@@ -24,7 +25,7 @@ fn refused(errno: Errno) -> Refusal {
     Refusal::Failed(errno.raw_os_error())
 }
 
-/// An event counter's count, and whether it is a semaphore.
+/// Returns an eventfd's count and whether it is in semaphore mode.
 pub(super) fn of_counter(leader: i32, number: u32) -> Result<(u64, bool), Refusal> {
     let failed = |error| Refusal::Failed(crate::sys::errno(&error));
     let info = Info::read(leader, number).map_err(failed)?;
@@ -58,9 +59,9 @@ fn is_semaphore(file: &OwnedFd, count: u64) -> Result<bool, Errno> {
     Ok(taken == 1)
 }
 
-/// A memory file.
+/// A memfd and the metadata needed to recreate it.
 pub(super) struct Memory {
-    /// To be read by position.
+    /// A readable descriptor. Use positional reads, since the guest may share its offset.
     pub(super) file: OwnedFd,
     pub(super) name: Vec<u8>,
     pub(super) size: u64,
@@ -68,16 +69,16 @@ pub(super) struct Memory {
     pub(super) seals: u32,
 }
 
-/// Most bytes of a memory file that goes home.
+/// Maximum size of a memfd that can be copied to home.
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
-/// Whether nobody can change a memory file any more.
+/// Returns whether a memfd is sealed against writing, shrinking and growing.
 pub(super) fn is_fixed(file: &OwnedFd) -> Result<bool, Refusal> {
     let seals = rustix::fs::fcntl_get_seals(file).map_err(refused)?;
     Ok(seals.contains(SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW))
 }
 
-/// Looks at a memory file.
+/// Collects a memfd's name, size, mode and seals.
 pub(super) fn of_memory(file: OwnedFd, link: &[u8]) -> Result<Memory, Refusal> {
     const HUGE_PAGES: u64 = libc::HUGETLBFS_MAGIC as u64;
     let name = link
@@ -141,7 +142,7 @@ mod tests {
         let seen = of_pipe(from.as_fd(), true).unwrap();
         let lengths: Vec<_> = seen.pieces.iter().map(Vec::len).collect();
         assert_eq!(lengths, [3, 7, libc::PIPE_BUF]);
-        // Of a pipe that has kept them apart, and does not any more.
+        // A pipe that still holds packets after `O_DIRECT` was cleared.
         assert!(matches!(of_pipe(from.as_fd(), false), Err(Refusal::Mixed)));
     }
 

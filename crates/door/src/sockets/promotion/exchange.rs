@@ -1,4 +1,4 @@
-//! Replaces guests' descriptors by those of what home has made: all in one step, or none.
+//! Atomically replaces guests' descriptors with descriptors for the objects created at home.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,11 +15,11 @@ use crate::installer::{Gift, Target};
 use crate::sys::seccomp::Listener;
 use crate::trace::{ForcedCall, Order};
 
-/// By which waiting call each guest can be given descriptors.
+/// For each guest, a pending seccomp notification through which descriptors can be installed.
 pub(super) type Ways = HashMap<u32, (Arc<Listener>, u64)>;
 
 impl Holding {
-    /// Where it is replaced, if its guest can be given descriptors.
+    /// Returns the replacement target for this descriptor, if its guest has a pending notification.
     pub(super) fn target(&self, ways: &Ways) -> Option<Target> {
         let (listener, notification) = ways.get(&self.pid)?;
         Some(Target {
@@ -33,7 +33,8 @@ impl Holding {
 }
 
 impl Move {
-    /// Has a thread of each other guest wait to be given descriptors.
+    /// Injects a blocking call into every holder other than the sender, so that descriptors can be installed
+    /// in it.
     pub(super) fn force(mut self, doors: &Arc<Doors>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
@@ -48,7 +49,8 @@ impl Move {
         });
     }
 
-    /// By which waiting call each guest can be given descriptors; `None` if one has none yet.
+    /// Finds a pending seccomp notification for each affected guest. Returns `None` if some guest has none
+    /// yet.
     fn ways(&self, doors: &Doors, call: &Call) -> Option<Ways> {
         let mut ways = HashMap::from([(call.pid, (Arc::clone(&call.listener), call.notification))]);
         for waiting in &self.turn.waiting {
@@ -60,7 +62,7 @@ impl Move {
             if ways.contains_key(&pid) {
                 continue;
             }
-            // Who is gone needs none.
+            // A guest that has exited needs no notification.
             let call = doors.waiting_call(pid).map(|(_, listener, id)| (listener, id));
             match call.or_else(|| doors.promotions.waiting_call(pid)) {
                 Some(way) => {
@@ -73,12 +75,13 @@ impl Move {
         Some(ways)
     }
 
-    /// Has all descriptors be of what home has made.
+    /// Redirects all affected descriptors to the objects created at home.
     fn replace(self, doors: &Arc<Doors>, call: Call) {
         let Some(ways) = self.ways(doors, &call) else {
             return self.begin_again(doors, call);
         };
-        // Nobody's call is answered meanwhile. Home may have answered one already: then that thread is still soon.
+        // Block all answers during the replacement. If a call has already been answered, its thread stops
+        // soon, so retry.
         let listeners: BTreeMap<u32, &Arc<Listener>> = (ways.values())
             .map(|(listener, _)| (listener.number(), listener))
             .collect();
@@ -87,7 +90,7 @@ impl Move {
             drop(held);
             return self.begin_again(doors, call);
         }
-        // Should one not be replaced, all become again what they were.
+        // Keep the originals for rollback in case a replacement fails.
         let former: Vec<_> = (self.ends.iter())
             .map(|end| self.copy(end.thing, end.end).and_then(Result::ok))
             .collect();
@@ -110,7 +113,7 @@ impl Move {
                 0
             });
             files.home.keep_locks_of(Vec::new());
-            // Who is gone meanwhile has been killed.
+            // A thread that is no longer waiting has been killed.
             let all_wait = ways.values().all(|(listener, id)| listener.is_waiting(*id));
             if replaced != targets.len() && all_wait || former[index].is_none() {
                 debug!("object {}: {replaced} of {}", end.handle, targets.len());
@@ -122,7 +125,7 @@ impl Move {
             }
         }
         drop(held);
-        // What they were is gone, before anybody goes on.
+        // Close the originals before any guest resumes.
         drop(former);
         self.finish(doors, call);
     }
@@ -150,7 +153,7 @@ impl Move {
         }
     }
 
-    /// They are home's.
+    /// Completes a promotion after all descriptors have been replaced.
     fn finish(mut self, doors: &Arc<Doors>, call: Call) {
         for end in &self.ends {
             let packets = end.flags & libc::O_DIRECT as u32 != 0;
@@ -162,7 +165,7 @@ impl Move {
             if let Thing::File(..) = self.things[end.thing] {
                 self.watch_seeks(doors, end, &call);
             }
-            // Its deputy has made what only others have.
+            // The sender's deputy created this end, but only other guests hold it.
             if !self.holdings_of(end).any(|holding| holding.pid == call.pid) {
                 doors.close_object(call.pid, end.handle);
             }
@@ -193,8 +196,9 @@ impl Move {
 }
 
 impl Move {
-    /// Has epoll instances watch what the descriptors are of now, and mappings be of that. For that a thread of each guest makes calls, and of the
-    /// sender too: so its own call is made again afterwards, when nothing is left to be done for it.
+    /// Points epoll registrations and mappings at the new objects. This injects calls into each guest,
+    /// including the sender, so the sender's own call is restarted afterwards and finds nothing left to
+    /// promote.
     fn renew(mut self, doors: &Arc<Doors>, call: &Call) {
         self.moved.close(doors, call.pid);
         self.turn.let_go();
@@ -227,7 +231,7 @@ impl Move {
             }
         }
         let Self { turn, then, .. } = self;
-        // What the message was to be made of.
+        // Release the prepared message; the restarted call builds it again.
         drop(then);
         doors.keep_still(Vec::new(), (None, false), move |doors, _| {
             doors.force(calls.into_iter().collect(), move |_, _| drop(turn));

@@ -1,4 +1,4 @@
-//! Files of home's tree that guests and processes at home have open in common: their one offset is home's.
+//! Open files of home's tree that guests share with processes at home. The shared offset is kept at home.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::forwarded::{Call, Reply};
 use crate::sockets::send::OPENED;
 use crate::trace::{Order, Task, Watch};
 
-/// A file of home's tree that a message has, of which guests are to have the same open file as who gets it: its place among the message's
-/// objects, the sender's number for it, and what the file service knows it as.
+/// A file of home's tree in a message, whose open file description the receiver must share with guests. Holds
+/// its index among the message's objects, the sender's descriptor number and the file service's inode id.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sockets) struct Open {
     pub(in crate::sockets) index: usize,
@@ -22,7 +22,8 @@ pub(in crate::sockets) struct Open {
     pub(in crate::sockets) node: u64,
 }
 
-/// Home's number of the open file that a guest's descriptor is of, if that is locked as such: whoever has the lock has to get the same one. Waits for init.
+/// Returns home's handle for the open file behind a guest's descriptor, if that open file holds a lock. The
+/// lock's owners must all get that same open file. Blocks on init.
 pub fn locked_file(doors: &Doors, pid: u32, number: u32) -> Option<u64> {
     let files = &doors.mount.files.home.locked_files;
     if files.is_empty() {
@@ -33,7 +34,7 @@ pub fn locked_file(doors: &Doors, pid: u32, number: u32) -> Option<u64> {
     doors.mount.files.coherent.home_of_locked(files.named(question)?)
 }
 
-/// Has files become home's objects.
+/// Starts converting open files of home's tree into home objects.
 pub(in crate::sockets) fn begin_files(doors: &Arc<Doors>, call: Call, files: &[Open], then: OnMoved) {
     let things = files.iter().map(|file| Thing::File(file.number, file.node));
     let passed = files.iter().map(|file| (file.index, file.number));
@@ -45,7 +46,8 @@ pub(in crate::sockets) fn begin_files(doors: &Arc<Doors>, call: Call, files: &[O
     enter(doors, call, what, (moved, Vec::new()), then);
 }
 
-/// Goes on with a call when it is certain that its thread's seeks are watched from its end on: what has been ordered before is done then.
+/// Calls `then` once the tracer has processed all earlier orders, so that the thread's `lseek` calls are
+/// intercepted from the end of this call.
 pub(super) fn when_watched(
     doors: &Arc<Doors>,
     call: Call,
@@ -61,7 +63,7 @@ pub(super) fn when_watched(
 }
 
 impl Move {
-    /// Has home open a file as the sender has it.
+    /// Asks home to open a file with the sender's flags and offset.
     pub(super) fn open_file(
         mut self,
         doors: &Arc<Doors>,
@@ -76,7 +78,7 @@ impl Move {
         };
         let offset = descriptor.offset;
         let then = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| {
-            /// What the reply says of a regular file.
+            /// File type code for a regular file in home's reply.
             const REGULAR: u8 = 2;
             let reply = match result {
                 Ok(reply) => reply,
@@ -97,7 +99,8 @@ impl Move {
         ask(doors, call, what, (locked, 0), Box::new(then));
     }
 
-    /// From now on the offset is home's, under whatever number. Of the sender the thread is told that waits here.
+    /// Intercepts `lseek` on every descriptor of the file's holders, since the offset now lives at home. For
+    /// the sender, the order names the thread blocked in `call`.
     pub(super) fn watch_seeks(&self, doors: &Doors, end: &End, call: &Call) {
         let thread = |holding: &Holding| match holding.pid == call.pid {
             true => call.tid,

@@ -1,7 +1,7 @@
-//! Timers, signal descriptors and `epoll` instances: home makes one with the same settings.
+//! Copies timerfds, signalfds and `epoll` instances by creating an object with the same settings at home.
 //!
-//! A signal descriptor gives each reader the reader's own signals, whoever has made it. A timer that is passed on is rarely used by its
-//! sender afterwards.
+//! A copy is sufficient: a signalfd returns the reader's own signals regardless of its creator, and a sender
+//! rarely uses a timer after passing it on.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::sys::compare::is_watched;
 pub(super) const TIMER: &[u8] = b"anon_inode:[timerfd]";
 pub(super) const SIGNALS: &[u8] = b"anon_inode:[signalfd]";
 
-/// Whether there can be a likeness of what has this name in `/proc/PID/fd`.
+/// Returns whether the object with this `/proc/PID/fd` link target can be recreated from its settings.
 pub(super) fn is_possible(link: &[u8]) -> bool {
     [TIMER, SIGNALS, EPOLL].contains(&link)
 }
 
-/// Has home make one.
+/// Asks home to create an equivalent of the sender's timerfd, signalfd or `epoll` instance.
 pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
     let handle = doors.installer.new_handles(1);
     let request = memory::open(doors, &call, number).and_then(|file| {
@@ -66,7 +66,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
     );
 }
 
-/// What the kernel shows of a descriptor of ours under a name.
+/// Returns the field `name` from the `fdinfo` of one of this process's descriptors.
 fn told(file: &OwnedFd, name: &str) -> Result<String, Refusal> {
     let text = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()));
     let text = text.unwrap_or_default();
@@ -79,7 +79,7 @@ pub(super) fn signals_of(file: &OwnedFd) -> Result<u64, Refusal> {
     u64::from_str_radix(&told(file, "sigmask")?, 16).map_err(|_| Refusal::Failed(libc::EOPNOTSUPP))
 }
 
-/// What an `epoll` instance watches. That has to be home's.
+/// Encodes the interest list of an `epoll` instance. Every entry must be a home object.
 fn watched_by(doors: &Doors, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
     let leader = doors
         .mount
@@ -110,7 +110,7 @@ pub(super) fn setting_of(file: &OwnedFd) -> Result<Vec<u8>, Refusal> {
 
 fn timer_of(file: &OwnedFd) -> Result<Timer, Refusal> {
     let nanoseconds = |time: rustix::time::Timespec| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
-    // Asked for that, the kernel also counts what has expired since it was read.
+    // `timerfd_gettime` also brings the expiration count in `fdinfo` up to date.
     let setting = rustix::time::timerfd_gettime(file);
     let setting = setting.map_err(|errno| Refusal::Failed(errno.raw_os_error()))?;
     let number = |name| {

@@ -1,4 +1,4 @@
-//! Memory files (`memfd_create`): home gets a copy.
+//! Copies memfds to home.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use crate::descriptors::{Descriptor, look_up};
 use crate::forwarded::Call;
 use crate::sys::seccomp::descriptor_of;
 
-/// Most bytes that are sent at a time.
+/// Maximum number of bytes sent per write request.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// A memory file on its way home.
+/// State of a memfd copy to home that is in progress.
 struct Copying {
     memory: Memory,
-    /// As the sender has it open.
+    /// The sender's open flags and offset.
     descriptor: Descriptor,
     handle: u64,
-    /// Bytes that have gone.
+    /// Number of bytes copied so far.
     done: u64,
     then: OnCopied,
 }
 
-/// What home has made.
+/// The copy of an object that home has created.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Copied {
     pub(super) handle: u64,
@@ -36,12 +36,12 @@ pub(super) struct Copied {
     pub(super) offset: i64,
 }
 
-/// What is done with it.
+/// Callback that receives the result of copying an object to home.
 pub(super) type OnCopied = Box<dyn FnOnce(&Arc<Doors>, Call, Result<Copied, Refusal>) + Send>;
 
-/// The sender's descriptor of a memory file.
+/// Duplicates the sender's descriptor `number` into this process.
 pub(super) fn open(doors: &Doors, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
-    // The kernel copies descriptors of processes, not of threads.
+    // `pidfd_getfd` takes a process, not a thread.
     let register = doors.mount.guests.lock();
     let leader = register.process(call.pid).map(|process| process.leader);
     drop(register);
@@ -49,7 +49,7 @@ pub(super) fn open(doors: &Doors, call: &Call, number: u32) -> Result<OwnedFd, R
         .map_err(|error| Refusal::Failed(crate::sys::errno(&error)))
 }
 
-/// Has home make a memory file as the sender has it under a number.
+/// Copies the memfd at the sender's descriptor `number` to home.
 pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
     let memory = open(doors, &call, number).and_then(|file| contents::of_memory(file, link));
     let (memory, descriptor) = match (memory, look_up(call.tid, number)) {
@@ -87,7 +87,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
 }
 
 impl Copying {
-    /// Sends the next piece, or seals what has gone.
+    /// Sends the next chunk, or seals the copy once it is complete.
     fn go_on(mut self, doors: &Arc<Doors>, call: Call) {
         let mut piece = Vec::new();
         let count = loop {
@@ -102,7 +102,7 @@ impl Copying {
                 Err(errno) => return self.fail(doors, call, Refusal::Failed(errno.raw_os_error())),
             };
             piece.truncate(count);
-            // What has never been stored to is not sent; the last byte says how long the file is.
+            // Skip all-zero chunks except the last, which sets the file size.
             let is_last = self.done + count as u64 == self.memory.size;
             if is_last || piece.iter().any(|&byte| byte != 0) {
                 break count;
@@ -116,7 +116,7 @@ impl Copying {
             (HandleOp::Write, handle, (offset, 0, 0)),
             (&piece, 0),
             Box::new(move |doors, call, result| match result {
-                // No less, unless home has no room.
+                // A short write means that home is out of space.
                 Ok(reply) if reply.result == count as i64 => {
                     self.done += count as u64;
                     self.go_on(doors, call);

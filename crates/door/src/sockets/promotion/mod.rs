@@ -1,37 +1,43 @@
-//! Promotion: an object of the node's own becomes home's when a guest passes it to a process at home that is no guest.
+//! Promotion: moves a node-local object to home when a guest passes it to a non-guest process there.
 //!
-//! A pipe, a pair of sockets or an event counter: the guests that have it are stopped, and all their descriptors of it are found. The sender's
-//! deputy makes another with the same contents, and the descriptors are replaced by descriptors of that. Threads that were about to read, write
-//! or wait for it do so at home when they go on. If there may be references that are not found, nothing changes, and the call fails.
+//! For a pipe, socket pair or eventfd, the guests that hold it are stopped and all their descriptors for it
+//! are located. The sender's deputy creates an object with the same contents, and the descriptors are
+//! redirected to it. Threads that were about to read, write or poll do so at home when they resume. If
+//! undiscovered references may exist, nothing changes and the call fails.
 //!
-//! So does a file of home's tree: whoever has it open, there and here, has one offset.
+//! An open file of home's tree is promoted in the same way, so that its holders at home and on the node share
+//! one offset.
 //!
-//! A memory file that nobody can change any more is as good as a copy of it, and so are timers and signal descriptors. Another one becomes a
-//! file of home's, and guests that have it mapped map that instead ([`crate::fs::handles`] has how it is the same memory).
+//! Fully sealed memfds, timerfds and signalfds are simply copied. Any other memfd becomes a file at home, and
+//! guests that had it mapped map that file instead ([`crate::fs::handles`] explains how the memory stays
+//! coherent).
 //!
-//! How it goes, in order:
+//! The steps are:
 //!
-//! 1. All guests that have the object, or an epoll instance that watches it, are quiesced ([`crate::trace`]): their threads are stopped, or
-//!    wait for home. Guests that ran while the tables were read are quiesced as well, since a descriptor may have moved to another number
-//!    meanwhile.
-//! 2. All references are searched for: in descriptor tables (`/proc`, `kcmp`), among descriptors in flight, in the queues of sockets (`scm_fds`
-//!    in `fdinfo`), and in epoll instances. If a reference may be elsewhere (an unreceived message with descriptors, `io_setup`, a descriptor
-//!    table of one thread), or an end has several open files, nothing changes and the call fails with `EOPNOTSUPP`; `afield run -v` says why.
-//! 3. The contents are copied: of a pipe with `tee`, of a counter from `fdinfo`, of a socket by looking at its queue. The sender's deputy makes
-//!    an object of the same size and flags with these contents (`HandleOp::Make`), and the agent gets copies for the deputies of other guests
-//!    (`HandleOp::Share`).
-//! 4. The descriptors of all guests become that object in one step (`SECCOMP_ADDFD_FLAG_SETFD`), so one open file description stays one. If one
-//!    replacement fails, all are undone.
-//! 5. Threads go on. The kernel restarts most calls by itself; `epoll_wait`, `sigtimedwait` and `semop`, which end with `EINTR` after any stop,
-//!    are made again by the tracer, and an interrupted write is finished by further calls.
+//! 1. All guests that hold the object, or an epoll instance that watches it, are quiesced ([`crate::trace`]):
+//!    their threads are stopped or blocked on home. Guests that ran while the descriptor tables were read are
+//!    quiesced too, since a descriptor may have moved to another number.
+//! 2. References are searched for in descriptor tables (`/proc`, `kcmp`), in-flight descriptors, socket
+//!    queues (`scm_fds` in `fdinfo`) and epoll instances. If a reference may exist elsewhere (an unreceived
+//!    message with descriptors, `io_setup`, a per-thread descriptor table), or an end has several open file
+//!    descriptions, nothing changes and the call fails with `EOPNOTSUPP`; `afield run -v` shows the reason.
+//! 3. The contents are copied: a pipe's with `tee`, an eventfd's from `fdinfo`, a socket's by peeking at its
+//!    queue. The sender's deputy creates an object with the same size, flags and contents (`HandleOp::Make`),
+//!    and the agent gets duplicates for the other guests' deputies (`HandleOp::Share`).
+//! 4. All guests' descriptors are replaced in one step (`SECCOMP_ADDFD_FLAG_SETFD`), so a shared open file
+//!    description stays shared. If any replacement fails, all are undone.
+//! 5. The threads resume. The kernel restarts most calls itself. The tracer restarts `epoll_wait`,
+//!    `sigtimedwait` and `semop`, which fail with `EINTR` after any stop, and completes an interrupted write
+//!    with further calls.
 //!
-//! The kernel only puts descriptors into a process of which a thread waits in a notified call. The sender does, and so does every thread that
-//! waits for home. In each other guest, one thread makes a call that no kernel has (`TAKE_DESCRIPTORS`) at an instruction of its vDSO and gets
-//! its registers back afterwards; a thread inside a restartable sequence continues at the sequence's abort handler.
+//! The kernel installs descriptors only in a process that has a thread blocked on a seccomp notification.
+//! That holds for the sender and for every thread that waits for home. In each other guest, one thread
+//! executes a pseudo system call (`TAKE_DESCRIPTORS`) at an instruction in its vDSO, and its registers are
+//! restored afterwards. A thread inside a restartable sequence continues at the abort handler.
 //!
-//! Both ends of a `socketpair` are promoted, whoever has them. Credentials of waiting messages cannot be recreated, so their presence is
-//! detected (`SO_PASSCRED`, for a moment) and refused. Home's pair gets the messages, the options that differ from a new socket's, and a
-//! pending error.
+//! Both ends of a `socketpair` are promoted, regardless of which guests hold them. Credentials on queued
+//! messages cannot be recreated, so they are detected (by setting `SO_PASSCRED` briefly) and the promotion is
+//! refused. The new pair gets the queued messages, the non-default options and any pending error.
 
 mod apart;
 mod common;
@@ -76,8 +82,8 @@ pub(super) use self::files::{Open, begin_files};
 pub(super) use self::refusal::Refusal;
 pub use self::turn::{Promotions, Turn, take_turn};
 
-/// Something of the node's own that a message has: its place among the message's objects, the sender's number for it, and what
-/// keeps it for guests.
+/// A node-local object attached to a message: its index among the message's objects, the sender's descriptor
+/// number and its in-flight placeholder id.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Private {
     pub(super) index: usize,
@@ -85,18 +91,18 @@ pub(super) struct Private {
     pub(super) promise: u64,
 }
 
-/// What of it home has now.
+/// The home objects that replace a message's node-local objects.
 pub(super) struct Moved {
-    /// Handles, by the places of the message's objects.
+    /// Pairs of an object's index in the message and its new handle.
     pub(super) handles: Vec<(usize, u64)>,
-    /// Those of them that only this message has.
+    /// Handles of the copies that only this message references.
     pub(super) copies: Vec<u64>,
 }
 
-/// What is done then, or if that is not possible.
+/// Callback that receives the result of moving objects to home.
 pub(super) type OnMoved = Box<dyn FnOnce(&Arc<Doors>, Call, Result<Moved, Refusal>) + Send>;
 
-/// Has things become home's.
+/// Starts moving the node-local objects in `passed` to home.
 pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: OnMoved) {
     let mut things = Vec::new();
     let mut copies = Vec::new();
@@ -152,8 +158,8 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
     );
 }
 
-/// When it is the call's turn, has things become home's: these, their places in the message with the sender's numbers, and what keeps them for
-/// guests; and the pairs that these sockets are of.
+/// Queues the promotion of `things` and of the pairs that `sockets` belong to. `passed` holds message indices
+/// with the sender's descriptor numbers, and `promises` the in-flight placeholder ids.
 fn enter(
     doors: &Arc<Doors>,
     call: Call,
@@ -192,7 +198,8 @@ fn enter(
     doors.promotions.enter(doors, call, begin);
 }
 
-/// Has home make what is as good as a copy, one after the other: places in the message, the sender's numbers, and names in `/proc/PID/fd`.
+/// Sequentially copies to home the objects for which a copy is sufficient. Each entry has the message index,
+/// the sender's descriptor number and the `/proc/PID/fd` link target.
 fn copy_all(
     doors: &Arc<Doors>,
     call: Call,
@@ -228,10 +235,10 @@ impl Moved {
     }
 }
 
-/// What is done with home's answer.
+/// Callback that receives home's reply to an operation.
 type OnAnswer = Box<dyn FnOnce(&Arc<Doors>, Call, Result<Reply, Refusal>) + Send>;
 
-/// Asks the caller's deputy for an operation.
+/// Sends an operation to the caller's deputy and passes the reply to `then`.
 fn ask(
     doors: &Arc<Doors>,
     mut call: Call,
@@ -241,7 +248,7 @@ fn ask(
 ) {
     let pid = call.pid;
     call.object = None;
-    // Who cannot be sent has not had its call taken; what was to follow is in it.
+    // If sending fails, the call is handed back with this continuation still in it.
     call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
         call.then = Then::Answer;
         let result = match reply.result {
@@ -269,31 +276,31 @@ fn ask(
     }
 }
 
-/// For how long guests are looked for which have got a thing meanwhile, and those waited for that are about to do something else.
+/// Time limit for quiescing all holders of an object, including retries for new holders and busy guests.
 const TIME_MAX: Duration = Duration::from_secs(2);
 
-/// An end of a thing, as home has it.
+/// One end of a promoted object, as created at home.
 #[derive(Debug, Clone, Copy)]
 struct End {
     thing: usize,
     end: usize,
     handle: u64,
     flags: u32,
-    /// Where its offset is, if it has one.
+    /// The file offset, if the object is seekable.
     offset: Option<i64>,
 }
 
-/// Things on their way home.
+/// State of a promotion in progress, which moves node-local objects to home.
 struct Move {
     things: Vec<Thing>,
-    /// Places among the message's objects, and the sender's numbers.
+    /// Each passed object's index in the message and the sender's descriptor number.
     passed: Vec<(usize, u32)>,
     promises: Vec<u64>,
     moved: Moved,
     holdings: Vec<Holding>,
     watches: Vec<Watch>,
     mappings: Vec<Mapping>,
-    /// Guests that are still, or to be so.
+    /// Guests that are quiesced or being quiesced.
     still: BTreeSet<u32>,
     until: Instant,
     ends: Vec<End>,
@@ -308,7 +315,7 @@ impl Move {
         (self.then)(doors, call, Err(refusal));
     }
 
-    /// Finds out of which pairs these sockets are.
+    /// Adds the socket pairs that `sockets` belong to to the promotion.
     fn find_pairs(&mut self, doors: &Doors, sockets: &[u64]) -> Result<(), Refusal> {
         if sockets.is_empty() {
             return Ok(());
@@ -323,7 +330,7 @@ impl Move {
         Ok(())
     }
 
-    /// Has all guests be still that have one of the things.
+    /// Quiesces every guest that holds one of the objects, repeating until no new holder is found.
     fn keep_still(mut self, doors: &Arc<Doors>, call: Call) {
         let Survey {
             holdings,
@@ -339,19 +346,19 @@ impl Move {
         if new.is_empty() {
             return match self.has_all(call.pid) {
                 true => self.make(doors, call, 0),
-                // A thread of the sender has closed it meanwhile.
+                // Another thread of the sender has closed the descriptor.
                 false => self.fail(doors, call, Refusal::Failed(libc::EBADF)),
             };
         }
         if Instant::now() > self.until {
             return self.fail(doors, call, Refusal::Busy);
         }
-        // A guest that had it, and has it no more, is let be with the others.
+        // A guest that no longer holds the object stays quiesced until all are resumed.
         self.still.extend(&new);
         self.await_stillness(doors, call, new, false);
     }
 
-    /// Whether the sender still has what it passes.
+    /// Returns whether the sender still holds every descriptor that it is passing.
     fn has_all(&self, pid: u32) -> bool {
         self.passed.iter().all(|&(place, number)| {
             let copied = |(index, _): &(usize, u64)| *index == place;
@@ -360,7 +367,7 @@ impl Move {
         })
     }
 
-    /// Looks again when all are still, these too.
+    /// Quiesces the guests in `new` as well, then searches for references again.
     fn await_stillness(self, doors: &Arc<Doors>, call: Call, new: Vec<u32>, later: bool) {
         let sender = call.tid;
         doors.keep_still(new, (Some(sender), later), move |doors, there| match there {
@@ -369,7 +376,8 @@ impl Move {
         });
     }
 
-    /// Nothing has been done; somebody has to be waited for once more.
+    /// Undoes the preparations and retries, because some guest was not ready. No descriptor has been replaced
+    /// yet.
     fn begin_again(mut self, doors: &Arc<Doors>, call: Call) {
         if Instant::now() > self.until {
             return self.fail(doors, call, Refusal::Busy);
@@ -380,7 +388,7 @@ impl Move {
         self.await_stillness(doors, call, Vec::new(), true);
     }
 
-    /// Whoever has an end first.
+    /// Returns the first descriptor found for an end of an object.
     fn first(&self, thing: usize, end: usize) -> Option<&Holding> {
         let of = |holding: &&Holding| (holding.thing, holding.end) == (thing, end);
         self.holdings.iter().find(of)
@@ -392,7 +400,7 @@ impl Move {
         Some(copy.map_err(|error| Refusal::Failed(crate::sys::errno(&error))))
     }
 
-    /// Has home make the things, one after the other.
+    /// Creates the objects at home one at a time, starting at index `thing`.
     fn make(mut self, doors: &Arc<Doors>, call: Call, thing: usize) {
         if thing == self.things.len() {
             return self.share(doors, call, 0);
@@ -404,7 +412,7 @@ impl Move {
         }
         let request = match self.request_for(doors, thing) {
             Ok(request) => request,
-            // Soon it is closed.
+            // The other end is about to be closed.
             Err(Refusal::Elsewhere) if Instant::now() < self.until => return self.begin_again(doors, call),
             Err(refusal) => return self.fail(doors, call, refusal),
         };
@@ -433,7 +441,7 @@ impl Move {
         ask(doors, call, what, (&request, 0), Box::new(then));
     }
 
-    /// Has home make a memory file with what is in it.
+    /// Creates a memfd with the same contents at home.
     fn make_memory(self, doors: &Arc<Doors>, call: Call, thing: usize) {
         let has = |pid: u32| {
             let mut holdings = self.holdings.iter();
@@ -460,7 +468,7 @@ impl Move {
         memory::copy(doors, call, (number, &link), Box::new(then));
     }
 
-    /// Home has a file that is to be such a thing, with this offset.
+    /// Records the file that home has opened for object `thing`, and continues with the next object.
     fn made_file(
         mut self,
         doors: &Arc<Doors>,
@@ -495,7 +503,7 @@ impl Move {
                 });
             }
         }
-        // The sender has one end at least, unless it has been closed since.
+        // The sender holds at least one end, unless it has closed it since.
         if ends == [0; 2] {
             return Err(Refusal::Failed(libc::EBADF));
         }
@@ -512,7 +520,7 @@ impl Move {
                 let packets = flags[1] & libc::O_DIRECT as u32 != 0;
                 let (seen, any) = match (self.copy(thing, 0), self.copy(thing, 1)) {
                     (Some(end), _) => (contents::of_pipe(end?.as_fd(), packets)?, None),
-                    // Nobody will read what is in it.
+                    // Without a read end, the contents can never be read.
                     (None, Some(end)) => (contents::InPipe::default(), Some(end?)),
                     (None, None) => return Err(Refusal::Failed(libc::EBADF)),
                 };
@@ -526,7 +534,7 @@ impl Move {
                     promotion::encode_piece(&mut pieces, piece);
                 }
             }
-            // That is made otherwise, or home's already.
+            // These are created by other code paths or already live at home.
             Thing::Memory(_) | Thing::File(..) => {
                 return Err(Refusal::Failed(libc::EINVAL));
             }
@@ -554,7 +562,7 @@ impl Move {
         Ok(request)
     }
 
-    /// Whether guests other than the sender have an end.
+    /// Returns whether a guest other than the sender holds `end`.
     fn is_common(&self, end: &End) -> bool {
         self.holdings_of(end).any(|holding| holding.pid != self.turn.pid)
     }
@@ -566,7 +574,7 @@ impl Move {
             .filter(move |holding| (holding.thing, holding.end) == of)
     }
 
-    /// Has the agent keep copies for other guests' deputies, one after the other.
+    /// Gives the agent a duplicate of each shared end, starting at `index`, for the other guests' deputies.
     fn share(mut self, doors: &Arc<Doors>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.force(doors, call);
@@ -587,7 +595,8 @@ impl Move {
     }
 }
 
-/// Fails a call that was to send what cannot go home, and tells the user why.
+/// Fails a send with `EOPNOTSUPP` because an attached object cannot be moved to home, and reports the reason
+/// to the user.
 pub(super) fn refuse(doors: &Doors, call: Call, refusal: Refusal) {
     let told = doors
         .mount

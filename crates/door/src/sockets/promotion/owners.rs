@@ -1,4 +1,4 @@
-//! `O_ASYNC`: home's kernel sends the signals of an open file that has become home's.
+//! Transfers `O_ASYNC` and the signal owner of a promoted file to home, whose kernel then sends the signals.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -15,11 +15,12 @@ const F_SETSIG: u64 = 10;
 /// An operation that sets up the signals of an end: its kind, the handle, and the arguments.
 pub(super) type Raising = (HandleOp, u64, (i64, u64, usize));
 
-/// What is done when home's kernel knows.
+/// Callback that runs once `O_ASYNC` has been set up at home.
 type Then = Box<dyn FnOnce(Move, &Arc<Doors>, Call) + Send>;
 
 impl Move {
-    /// Which ends of a thing, that home is about to make with these handles, raise signals.
+    /// Returns the ends of object `thing` that have `O_ASYNC` set, with their future handles and signal
+    /// owners.
     pub(super) fn raising(&self, doors: &Doors, thing: usize) -> Result<Vec<Raising>, Refusal> {
         let mut found = Vec::new();
         for end in self.ends.iter().filter(|end| end.thing == thing) {
@@ -51,7 +52,7 @@ impl Move {
         Ok(found)
     }
 
-    /// Has home's kernel send the signals of these.
+    /// Sets the signal owner and `O_ASYNC` at home for each end in `raising`.
     pub(super) fn raise(self, doors: &Arc<Doors>, call: Call, mut raising: Vec<Raising>, then: Then) {
         let Some(operation) = raising.pop() else {
             return then(self, doors, call);

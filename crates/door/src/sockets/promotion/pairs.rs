@@ -1,7 +1,8 @@
-//! Pairs of UNIX sockets: what waits in both directions is looked at, not taken.
+//! Captures the state of UNIX socket pairs, including queued data in both directions, without consuming it.
 //!
-//! Messages are looked at one after the other (`SO_PEEK_OFF`). The kernel passes over an empty one that has been looked at before: so
-//! what it counts for all that wait has to be what as many messages of these lengths weigh.
+//! Messages are peeked in sequence with `SO_PEEK_OFF`. The kernel skips an empty message that has been peeked
+//! before. To detect that, the kernel's memory accounting for the queue must equal the charge for messages of
+//! the observed lengths.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -14,7 +15,8 @@ use super::Refusal;
 use super::peers::{Facts, Peers};
 use crate::sys::{errno, pairs};
 
-/// The ends of the pair of which a socket is, 0 for one that is closed: the same for both.
+/// Returns the inodes of the pair that `socket` belongs to, with 0 for a closed end. Both ends yield the same
+/// result.
 pub(super) fn ends_of(peers: &Peers, socket: u64) -> Result<[u64; 2], Refusal> {
     let peer = peers.facts(socket)?.peer.ok_or(Refusal::Alone)?;
     Ok(match peer {
@@ -23,7 +25,8 @@ pub(super) fn ends_of(peers: &Peers, socket: u64) -> Result<[u64; 2], Refusal> {
     })
 }
 
-/// What a pair is made of: its type (`SOCK_*`) and its ends. Files are those of its ends that anybody has.
+/// Captures a socket pair's type (`SOCK_*`) and the state of its ends. `files` has a descriptor for each end
+/// that some guest holds.
 pub(super) fn look(
     peers: &Peers,
     sockets: [u64; 2],
@@ -40,7 +43,7 @@ pub(super) fn look(
         match (facts.peer, other) {
             (Some(peer), Some(_)) if peer == sockets[1 - end] => {}
             (Some(0), None) => {}
-            // Nobody has it whose end it is, so it is being closed.
+            // The peer exists but no guest holds it, so it is being closed.
             (Some(_), None) => return Err(Refusal::Elsewhere),
             _ => return Err(Refusal::Alone),
         }
@@ -48,7 +51,7 @@ pub(super) fn look(
         pair[end] = look_at(file.as_fd(), other.map(AsFd::as_fd), facts)?;
     }
     let waiting = pair.iter().flat_map(|end| &end.waiting);
-    // Each has its length with it.
+    // Each message is encoded with its length.
     if waiting.map(|piece| piece.len() + size_of::<u64>()).sum::<usize>() > CONTENTS_BYTES_MAX {
         return Err(Refusal::TooMuch);
     }
@@ -61,7 +64,7 @@ fn look_at(socket: BorrowedFd<'_>, other: Option<BorrowedFd<'_>>, facts: Facts) 
     if state.contains(PollFlags::PRI) {
         return Err(Refusal::Urgent);
     }
-    // Who looks at messages would be given the error in the guest's place; of a stream first comes what waits.
+    // Peeking at messages would consume the guest's pending error. Only a stream returns queued data first.
     let broken = state.contains(PollFlags::ERR);
     if broken && (other.is_some() || !is_stream) {
         return Err(Refusal::Alone);
@@ -90,7 +93,7 @@ fn state(socket: BorrowedFd<'_>) -> Result<PollFlags, Refusal> {
     Ok(polled[0].revents())
 }
 
-/// One that passes credentials gets a name when something is sent on it.
+/// Returns whether a socket is bound. With `SO_PASSCRED`, sending binds it automatically.
 fn has_name(socket: BorrowedFd<'_>) -> bool {
     let name = rustix::net::getsockname(socket);
     name.is_ok_and(|name| name.addr_len() as usize > size_of::<libc::sa_family_t>())
@@ -104,7 +107,7 @@ fn failed(error: std::io::Error) -> Refusal {
     Refusal::Failed(errno(&error))
 }
 
-/// An option that is another for a while: nobody else uses the socket.
+/// Guard that changes a socket option and restores it on drop. The socket must not be in use meanwhile.
 struct Changed<'a> {
     socket: BorrowedFd<'a>,
     name: i32,
@@ -127,7 +130,7 @@ impl Drop for Changed<'_> {
     }
 }
 
-/// What waits in a stream, in one piece.
+/// Peeks at all data queued on a stream socket, as a single chunk.
 fn of_stream(socket: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Refusal> {
     let total = rustix::io::ioctl_fionread(socket).map_err(refused)? as usize;
     if total == 0 {
@@ -146,12 +149,12 @@ fn of_stream(socket: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Refusal> {
             bytes.truncate(total);
             Ok(vec![bytes])
         }
-        // It ends where another sender's begins.
+        // A short peek stopped where another sender's data begins.
         _ => Err(Refusal::Credentials),
     }
 }
 
-/// The messages that wait in a socket, whose other end is this.
+/// Peeks at the messages queued on `socket`, whose peer is `other`.
 fn of_messages(
     socket: BorrowedFd<'_>,
     other: Option<BorrowedFd<'_>>,
@@ -161,7 +164,7 @@ fn of_messages(
     let Some(other) = other else {
         let _first = Changed::new(socket, libc::SO_PEEK_OFF, -1)?;
         return match pairs::peek(socket, &mut [0]).map_err(failed)? {
-            // Only the other end could tell how much it is.
+            // Only the peer, which is closed, could report the queue's size.
             Some(_) => Err(Refusal::Unseen),
             None => Ok(Vec::new()),
         };
@@ -192,7 +195,7 @@ fn of_messages(
     Ok(messages)
 }
 
-/// A pair with which others are compared.
+/// A fresh socket pair, used as a reference for default options and per-message memory accounting.
 struct Scale([OwnedFd; 2]);
 
 impl Scale {
@@ -202,7 +205,7 @@ impl Scale {
         pair.map(|(one, other)| Self([one, other])).map_err(refused)
     }
 
-    /// The options in which a socket is not as a new one.
+    /// Returns the options of `socket` that differ from the defaults.
     fn differences(&self, socket: BorrowedFd<'_>) -> Vec<(i32, Vec<u8>)> {
         let value = |name| {
             let value = options::get(socket, name).ok()?;
@@ -212,13 +215,13 @@ impl Scale {
         OPTIONS.into_iter().filter_map(value).collect()
     }
 
-    /// Lets messages be weighed that are as large as this socket can send.
+    /// Sizes the reference pair's send buffer for any message that `sender` can send.
     fn allow(&self, sender: BorrowedFd<'_>) -> Result<(), Refusal> {
         let size = options::get(sender, libc::SO_SNDBUF).map_err(failed)?;
         options::set(self.0[0].as_fd(), libc::SO_SNDBUF, &size).map_err(failed)
     }
 
-    /// What the kernel counts for a message that waits.
+    /// Returns the buffer space that the kernel charges for a queued message.
     fn weigh(&self, message: &[u8]) -> Result<usize, Refusal> {
         let [from, to] = &self.0;
         rustix::net::send(from, message, SendFlags::DONTWAIT).map_err(refused)?;
@@ -287,7 +290,7 @@ mod tests {
         let (_, [first, second]) = look_both(&one, &other).unwrap();
         assert!(first.waiting.is_empty());
         assert_eq!(second.waiting, messages);
-        // Empty ones are passed over from now on.
+        // The kernel skips empty messages once they have been peeked.
         assert_eq!(look_both(&one, &other), Err(Refusal::Unseen));
         let mut seen = vec![0; 200_000];
         for message in messages {
@@ -320,7 +323,7 @@ mod tests {
         rustix::io::write(&other, b"unread").unwrap();
         drop(one);
         assert_eq!(look_alone(&other), Err(Refusal::Alone));
-        // The error is still there.
+        // The pending error was not consumed.
         assert_eq!(
             rustix::io::read(&other, &mut [0u8; 1][..]),
             Err(rustix::io::Errno::CONNRESET)

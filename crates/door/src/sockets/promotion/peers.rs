@@ -1,6 +1,7 @@
-//! Which socket is at the other end of a socket.
+//! Finds the peer of a UNIX socket.
 //!
-//! The kernel says it over a socket of its own (`NETLINK_SOCK_DIAG`), of those in the network namespace in which that was made: so init makes it.
+//! A `NETLINK_SOCK_DIAG` socket reports only on the network namespace in which it was created, so the
+//! sandbox's init creates it.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,18 +12,18 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::Refusal;
 use crate::installer::Installer;
 
-/// What the kernel says of a UNIX socket.
+/// The `sock_diag` information for a UNIX socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Facts {
-    /// `SOCK_*`.
+    /// The socket type (`SOCK_*`).
     pub(super) kind: u8,
-    /// The other end's inode, 0 if that is closed; `None` if there is none (any more).
+    /// The peer's inode, 0 if the peer is closed, or `None` if the socket is not connected.
     pub(super) peer: Option<u64>,
-    /// Directions that are shut down.
+    /// Bit mask of the directions that are shut down.
     pub(super) shut: u8,
 }
 
-/// Answers questions about a world's sockets.
+/// A `NETLINK_SOCK_DIAG` client for the UNIX sockets in a sandbox.
 pub(super) struct Peers(OwnedFd);
 
 /// `struct nlmsghdr`.
@@ -36,7 +37,7 @@ struct Head {
     port: u32,
 }
 
-/// A message with `struct unix_diag_req`.
+/// A netlink request containing `struct unix_diag_req`.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Question {
@@ -50,7 +51,7 @@ struct Question {
     cookie: [u32; 2],
 }
 
-/// A message with `struct unix_diag_msg`.
+/// A netlink reply containing `struct unix_diag_msg`.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Answer {
@@ -63,28 +64,28 @@ struct Answer {
     cookie: [u32; 2],
 }
 
-/// `SOCK_DIAG_BY_FAMILY`.
+/// The netlink message type `SOCK_DIAG_BY_FAMILY`.
 const BY_FAMILY: u16 = 20;
-/// `UDIAG_SHOW_PEER`.
+/// The request flag `UDIAG_SHOW_PEER`.
 const SHOW_PEER: u32 = 4;
-/// `UNIX_DIAG_PEER`, and `UNIX_DIAG_SHUTDOWN`, which always comes.
+/// The attribute types `UNIX_DIAG_PEER` and `UNIX_DIAG_SHUTDOWN`. The latter is always present.
 const PEER: u16 = 2;
 const SHUTDOWN: u16 = 6;
 
 impl Peers {
-    /// Of the sockets of a session's world. Waits for init.
+    /// Opens a client for the sockets in the session's sandbox. Blocks on init.
     pub(super) fn of_world(installer: &Installer) -> Result<Self, Refusal> {
         let socket = installer.diagnosis();
         socket.map(Self).map_err(|_| Refusal::Unpaired)
     }
 
-    /// Of those in this process's network namespace.
+    /// Opens a client for the sockets in this process's network namespace.
     #[cfg(test)]
     pub(super) fn here() -> Self {
         Self(crate::installer::diagnosis().unwrap())
     }
 
-    /// What there is to be known of a socket.
+    /// Queries the type, peer and shutdown state of the socket with this inode.
     pub(super) fn facts(&self, inode: u64) -> Result<Facts, Refusal> {
         self.ask(inode).ok().flatten().ok_or(Refusal::Unpaired)
     }
@@ -108,7 +109,7 @@ impl Peers {
         };
         rustix::net::send(&self.0, question.as_bytes(), SendFlags::empty())?;
         let mut answer = [0; 512];
-        // The kernel has answered before `send` returns.
+        // The kernel queues its reply before `send` returns.
         let (count, _) = rustix::net::recv(&self.0, &mut answer[..], RecvFlags::DONTWAIT)?;
         Ok(read(&answer[..count], inode))
     }
@@ -124,7 +125,7 @@ fn read(answer: &[u8], inode: u64) -> Option<Facts> {
         peer: None,
         shut: 0,
     };
-    // `struct nlattr`: length, this head included, and kind.
+    // `struct nlattr`: length including this header, then type.
     while let Some((&[one, two, three, four], _)) = rest.split_first_chunk() {
         let length = usize::from(u16::from_ne_bytes([one, two]));
         let value = rest.get(4..length)?;

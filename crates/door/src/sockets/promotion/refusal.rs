@@ -1,58 +1,58 @@
-//! Why something of the node's own cannot be passed home.
+//! Errors from moving a node-local object to home.
 
 use std::fmt;
 
-/// The reason, for the user.
+/// The reason, shown to the user, why a node-local object cannot be moved to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::sockets) enum Refusal {
-    /// What the node's kernel has of this kind cannot be home's.
+    /// Objects of this type cannot be recreated at home.
     Kind(&'static str),
-    /// A process has a memory file mapped, and no descriptor of it.
+    /// A process maps the memfd but has no descriptor for it.
     OnlyMapped,
-    /// A memory file that is too large.
+    /// The memfd is too large or uses huge pages.
     LargeMemory,
-    /// An epoll instance watches it, in a manner that cannot be had again.
+    /// The object has an epoll registration that cannot be recreated.
     Watched,
-    /// Descriptors wait in a socket, or for a guest, and may be of it.
+    /// Descriptors that have been sent but not received may refer to the object.
     InFlight,
-    /// One end is several open files.
+    /// One end has several open file descriptions.
     Reopened,
-    /// Threads with tables of their own, or processes with a common one.
+    /// A holder has per-thread descriptor tables, or shares its table with another process.
     SharedTable,
-    /// It raises signals.
+    /// The object uses `O_ASYNC` in a way that cannot be transferred.
     Signals,
-    /// Asynchronous input and output may hold it.
+    /// An AIO context (`io_setup`) may reference the object.
     Asynchronous,
-    /// A descriptor is beyond its process's limit.
+    /// A descriptor number exceeds its process's `RLIMIT_NOFILE`.
     BeyondLimit,
-    /// More is in it than a message takes.
+    /// The object's contents do not fit in one link message.
     TooMuch,
-    /// Bytes and packets are in it.
+    /// The pipe contains both stream data and `O_DIRECT` packets.
     Mixed,
-    /// The kernel does not say which sockets are a pair.
+    /// The kernel does not report socket peers (`CONFIG_UNIX_DIAG`).
     Unpaired,
-    /// An end of a pair has lost the other, so that it is none any more.
+    /// One end of a socket pair has been disconnected from its peer.
     Alone,
-    /// Somebody has the other end who is not known: as a rule one who is about to end.
+    /// An unknown process holds the socket's peer, usually a process that is exiting.
     Elsewhere,
-    /// An end of a pair has a name or a packet filter.
+    /// One end of a socket pair is bound or has a packet filter.
     Bound,
-    /// What waits in a socket tells by whom it was sent.
+    /// Data queued on a socket carries sender credentials.
     Credentials,
-    /// Out-of-band data waits in a socket.
+    /// Out-of-band data is queued on a socket.
     Urgent,
-    /// Messages wait in a socket that the kernel does not show.
+    /// A socket has queued messages that cannot be peeked.
     Unseen,
-    /// A process that has it has no thread that could be given home's.
+    /// A holder has no thread through which the new descriptor can be installed.
     Busy,
-    /// This node of the file service's is a directory, which has no offset that others could have as well.
+    /// The file with this file service inode id is a directory, whose offset cannot be shared.
     Directory(u64),
-    /// A call failed.
+    /// A system call failed with this errno.
     Failed(i32),
 }
 
 impl Refusal {
-    /// For what has this name in `/proc/PID/fd`.
+    /// Returns the refusal for an unsupported object with this `/proc/PID/fd` link target.
     pub(super) fn of_kind(link: &[u8]) -> Self {
         Self::Kind(match link {
             b"anon_inode:[pidfd]" => "a pidfd created on the node",
@@ -60,8 +60,8 @@ impl Refusal {
         })
     }
 
-    /// Whether it may be possible in a moment: when somebody has read what waits, or has executed a program. Other threads of the guest may close what is looked at, and open something else
-    /// under the same number.
+    /// Returns whether a retry may succeed soon, for example after queued data is read or a process calls
+    /// `execve`. Another thread may also have closed the inspected descriptor and reused its number.
     pub(super) fn is_temporary(self) -> bool {
         matches!(
             self,

@@ -1,12 +1,12 @@
-//! Which guests have not run while they were looked at.
+//! Detects guests that ran while their descriptor tables were being read.
 //!
-//! A table of descriptors is read number by number. A process that runs meanwhile may move a descriptor from a number that is still to be read to
-//! one that has been: it has it all the time, and it is seen nowhere.
+//! A table is read one entry at a time. A running process can move a descriptor from an unread slot to a slot
+//! already read, so the scan misses a descriptor that was open throughout.
 
 use super::survey::Guest;
 use crate::sys::process;
 
-/// Guests, and how long each had run when they were looked at first.
+/// A snapshot of each guest's CPU time, taken before the descriptor scan.
 pub(super) struct Repose(Vec<(u32, i32, Option<i128>)>);
 
 impl Repose {
@@ -15,7 +15,7 @@ impl Repose {
         Self(guests.map(ran).collect())
     }
 
-    /// Those that have run since, or might have.
+    /// Returns the guests that ran, or may have run, since the snapshot.
     pub(super) fn disturbed(self) -> impl Iterator<Item = u32> {
         let ran = |&(_, leader, before): &(_, _, Option<_>)| {
             before.is_none() || process::processor_time_ns(leader) != before

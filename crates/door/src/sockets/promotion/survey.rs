@@ -1,7 +1,9 @@
-//! Finds all references to the objects that are to become home's. If there may be others, the objects stay what they are.
+//! Finds all references to objects that are being moved to home. If other references may exist, the move is
+//! refused.
 //!
-//! The kernel tells of each descriptor table (`/proc`), of what epoll instances watch, and how many descriptors are on their way in
-//! a socket's queue. Nobody in a world can have descriptors otherwise: `pidfd_getfd` and `io_uring` there are none.
+//! `/proc` shows each descriptor table, each epoll interest list, and the number of descriptors queued on
+//! each socket. Guests have no other way to obtain descriptors, because `pidfd_getfd` and `io_uring` are
+//! unavailable in the sandbox.
 
 use std::collections::BTreeSet;
 
@@ -14,23 +16,23 @@ use crate::Doors;
 use crate::descriptors::{Descriptor, have_descriptors_come, limit_of_files, look_up};
 use crate::sys::compare::{self, other_open_file, same_open_file};
 
-/// An object of the node's own that is to become home's.
+/// An object whose descriptors are to be replaced, usually to move it to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Thing {
-    /// A pipe, by its inode.
+    /// A pipe, identified by inode.
     Pipe(u64),
-    /// An event counter, by a descriptor of the sender's.
+    /// An eventfd, identified by the sender's descriptor.
     Counter(u32),
-    /// A pair of sockets, by the inodes of its ends; 0 for one that is closed.
+    /// A socket pair, identified by the inodes of its ends, with 0 for a closed end.
     Pair([u64; 2]),
-    /// A memory file, by its inode.
+    /// A memfd, identified by inode.
     Memory(u64),
-    /// An open file of home's tree, by a descriptor of the sender's, and what the file service knows it as.
+    /// An open file of home's tree, identified by the sender's descriptor and the file service's inode id.
     File(u32, u64),
 }
 
 impl Thing {
-    /// What a descriptor of the sender's is of.
+    /// Identifies the pipe or eventfd behind the sender's descriptor from its link target.
     pub(super) fn of(link: &[u8], number: u32) -> Result<Self, Refusal> {
         if let Some(inode) = inode_in(link, b"pipe:[") {
             return Ok(Self::Pipe(inode));
@@ -44,10 +46,10 @@ impl Thing {
 
 const EVENT_COUNTER: &[u8] = b"anon_inode:[eventfd]";
 pub(super) const EPOLL: &[u8] = b"anon_inode:[eventpoll]";
-/// How the names of memory files begin.
+/// Prefix of a memfd's link target in `/proc/PID/fd`.
 pub(super) const MEMORY: &[u8] = b"/memfd:";
 
-/// The inode of a socket of the node's own.
+/// Parses the inode from a `socket:[N]` link target.
 pub(super) fn socket_in(link: &[u8]) -> Option<u64> {
     inode_in(link, b"socket:[")
 }
@@ -57,58 +59,58 @@ fn inode_in(link: &[u8], prefix: &[u8]) -> Option<u64> {
     str::from_utf8(inode).ok()?.parse().ok()
 }
 
-/// A guest's descriptor of one of the things.
+/// A guest's descriptor for an object that is being replaced.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Holding {
     pub(super) pid: u32,
     pub(super) leader: i32,
     pub(super) number: u32,
     pub(super) cloexec: bool,
-    /// Open-file flags.
+    /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// Which thing, and which of its ends.
+    /// Index of the object, and of the end within that object.
     pub(super) thing: usize,
     pub(super) end: usize,
 }
 
-/// An epoll instance of a guest's that watches one of the things.
+/// A guest's epoll registration for an object that is being replaced.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Watch {
     pub(super) pid: u32,
     leader: i32,
     pub(super) epoll: u32,
-    /// The guest's number for what is watched.
+    /// The guest's descriptor number for the watched file.
     pub(super) number: u32,
     pub(super) events: u32,
     pub(super) data: u64,
 }
 
-/// Where a guest has a memory file mapped in common with others.
+/// A guest's shared mapping of a memfd.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mapping {
     pub(super) pid: u32,
     pub(super) thing: usize,
     pub(super) start: u64,
     pub(super) length: u64,
-    /// Where in the file it begins.
+    /// File offset of the mapping.
     pub(super) offset: u64,
-    /// `PROT_*`.
+    /// Memory protection (`PROT_*`).
     pub(super) protection: u32,
 }
 
-/// Who has the things.
+/// All references that guests hold to a set of objects.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     pub(super) holdings: Vec<Holding>,
     pub(super) watches: Vec<Watch>,
     pub(super) mappings: Vec<Mapping>,
-    /// Guests that could notice what becomes of them.
+    /// Guests that could observe the replacement and must be quiesced.
     pub(super) pids: BTreeSet<u32>,
 }
 
-/// All descriptors that guests have of the things. What holds them otherwise is a reason to let them be: of guests that are `still`, since
-/// what others have is perhaps about to be something else. Who has run meanwhile may have had one under another number each time that he
-/// was looked at, or given it to somebody: so he has to be still, too, before it is said that he has none.
+/// Finds all guests' references to `things`. A reference that cannot be replaced is an error only in a guest
+/// that is already quiesced (`still`); in other guests it may be transient. A guest that ran during the scan
+/// may have renumbered or passed on a descriptor, so it must be quiesced before it can be ruled out.
 pub(super) fn survey(
     doors: &Doors,
     sender: i32,
@@ -120,7 +122,7 @@ pub(super) fn survey(
     let mut found = Vec::new();
     let mut epolls = Vec::new();
     let mut unclear = BTreeSet::new();
-    // What is on its way first: if it arrives meanwhile, it is in a table.
+    // Check in-flight descriptors first: any that are received meanwhile show up in a table.
     if !things.is_empty() {
         for thread in guests.iter().flat_map(Guest::one_of_each_table) {
             for (number, link) in descriptors(thread) {
@@ -130,7 +132,7 @@ pub(super) fn survey(
             }
         }
         doors.in_flight.check(own_promises, |file, link| {
-            // Not the process: its first thread may have another table.
+            // Use the thread id: the main thread may have a different descriptor table.
             let own = (rustix::thread::gettid().as_raw_nonzero().get(), file);
             if link.starts_with(b"socket:[") && have_descriptors_come(own.0, own.1) || link == EPOLL {
                 return Err(Refusal::InFlight);
@@ -158,7 +160,7 @@ pub(super) fn survey(
         }
     }
     unclear.extend(asleep.disturbed());
-    // Who has come since.
+    // Include guests created during the scan.
     let known: BTreeSet<u32> = guests.iter().map(|guest| guest.pid).collect();
     let now = doors.mount.guests.leaders().into_iter().map(|(pid, _)| pid);
     unclear.extend(now.filter(|pid| !known.contains(pid)));
@@ -187,13 +189,13 @@ pub(super) fn survey(
     })
 }
 
-/// A guest, as it is looked at.
+/// A snapshot of a guest for the descriptor scan.
 pub(super) struct Guest {
     pub(super) pid: u32,
     pub(super) leader: i32,
-    /// Those that have not ended.
+    /// The guest's live threads.
     threads: Vec<i32>,
-    /// Its table of descriptors is another's, too.
+    /// Whether the descriptor table is shared with another process.
     shares: bool,
 }
 
@@ -212,7 +214,7 @@ fn guests(doors: &Doors) -> Vec<Guest> {
     .collect()
 }
 
-/// What a guest has of them, and its epoll instances.
+/// Collects a guest's descriptors for `things`, and its epoll instances.
 fn look_at(
     sender: i32,
     guest: &Guest,
@@ -234,7 +236,8 @@ fn look_at(
 }
 
 impl Guest {
-    /// Its threads that have tables of their own: as a rule one. The first thread has none any more if it has ended before the others.
+    /// Returns a thread for each of the guest's descriptor tables, normally just one. The leader cannot be
+    /// used, because it has no table if it exited first.
     fn one_of_each_table(&self) -> impl Iterator<Item = i32> {
         let first = self.threads.first().copied();
         let others = self.threads.iter().copied().skip(1);
@@ -243,7 +246,7 @@ impl Guest {
     }
 }
 
-/// What one table has of them, and its epoll instances.
+/// Collects the descriptors for `things`, and the epoll instances, in one descriptor table.
 fn look(
     sender: i32,
     (pid, leader): (u32, i32),
@@ -290,7 +293,7 @@ fn look(
     Ok(())
 }
 
-/// Each end has to be one open file.
+/// Checks that all descriptors for each end share one open file description.
 fn one_file_each(found: &[Holding]) -> Result<(), Refusal> {
     for (index, holding) in found.iter().enumerate() {
         let same_end = |other: &&Holding| (other.thing, other.end) == (holding.thing, holding.end);
@@ -303,7 +306,7 @@ fn one_file_each(found: &[Holding]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether a descriptor is of a thing.
+/// Returns whether a descriptor refers to `thing`.
 fn is_of(thing: Thing, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool {
     match thing {
         Thing::Pipe(inode) => inode_in(link, b"pipe:[") == Some(inode),
@@ -321,7 +324,7 @@ fn is_of(thing: Thing, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool
     }
 }
 
-/// What of memory files a guest has mapped in common with others, as `/proc/PID/maps` has it.
+/// Parses `/proc/PID/maps` for shared mappings of the memfds in `things`.
 fn mapped(maps: &str, pid: u32, things: &[Thing]) -> Vec<Mapping> {
     let mapping = |line: &str| {
         let mut words = line.splitn(6, ' ');
@@ -351,7 +354,8 @@ fn mapped(maps: &str, pid: u32, things: &[Thing]) -> Vec<Mapping> {
     maps.lines().filter_map(mapping).collect()
 }
 
-/// Files that an epoll instance watches: number, which of those that stand under that number, events and data.
+/// Returns an epoll instance's entries: descriptor number, index among the entries with that number, events
+/// and user data.
 pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
     let registrations = Info::read(leader, number).unwrap_or_default().registrations();
     registrations
@@ -360,8 +364,9 @@ pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
         .collect()
 }
 
-/// What of the things these epoll instances watch, and whose they are. Each is to be watched by one who has it under the same number as when
-/// it was watched first. What cannot be is somebody's.
+/// Returns the epoll registrations for `things` and the guests that own them. Each must be recreated by a
+/// guest that still has the file under the registered descriptor number. The error names the guest for which
+/// that is impossible.
 fn watches(
     epolls: &[(u32, i32, u32)],
     holdings: &[Holding],
@@ -419,19 +424,19 @@ fn watches(
     Ok((found.into_iter().map(|(watch, ..)| watch).collect(), pids))
 }
 
-/// A process's descriptors, and what they are called.
+/// Returns a process's descriptor numbers and their link targets.
 fn descriptors(leader: i32) -> Vec<(u32, Vec<u8>)> {
     links(leader).unwrap_or_default()
 }
 
-/// Whether a process has asynchronous input and output (`io_setup`), which may hold files.
+/// Returns whether a process has an AIO context (`io_setup`), which may hold file references.
 fn has_asynchronous(leader: i32) -> bool {
     let maps = std::fs::read_to_string(format!("/proc/{leader}/maps")).unwrap_or_default();
     maps.lines()
         .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
 }
 
-/// The call in which things are refused.
+/// The system call named when a refused promotion is reported to the user.
 pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! One promotion at a time: guests are quiesced for one only.
+//! Serializes promotions, so that guests are quiesced for only one at a time.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::channel;
@@ -12,7 +12,7 @@ use crate::sys::seccomp::{Answer, Listener};
 use crate::trace::{ForcedCall, OnForced, Order, Task, Waiting};
 use crate::{Doors, MemoryTask};
 
-/// Whose turn it is.
+/// A queue that serializes promotions and other operations that quiesce guests.
 #[derive(Default)]
 pub struct Promotions {
     state: Mutex<State>,
@@ -22,7 +22,8 @@ pub struct Promotions {
 struct State {
     taken: bool,
     waiting: VecDeque<MemoryTask>,
-    /// Threads that wait for their turn, or that it ends: whose they are, and the calls in which they do.
+    /// Threads whose promotion is queued or running, or that wait for it to end, with their pid and seccomp
+    /// notification.
     senders: HashMap<i32, (u32, Arc<Listener>, u64)>,
 }
 
@@ -37,7 +38,7 @@ impl Promotions {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does this with a call when it is its turn.
+    /// Queues a promotion, and runs `begin` with `call` when earlier operations have finished.
     pub(super) fn enter(
         &self,
         doors: &Doors,
@@ -49,7 +50,8 @@ impl Promotions {
         self.queue(doors, Box::new(move |doors| begin(doors, call)));
     }
 
-    /// Does this when it is nobody else's turn. It is over when its [`Turn`] is.
+    /// Runs `begin` when earlier operations have finished. The new operation lasts until its [`Turn`] is
+    /// dropped.
     pub(super) fn queue(&self, doors: &Doors, begin: MemoryTask) {
         let mut state = self.state();
         match std::mem::replace(&mut state.taken, true) {
@@ -68,27 +70,27 @@ impl Promotions {
         }
     }
 
-    /// Whether a thread waits for its turn or has it.
+    /// Returns whether a thread is blocked on a queued or running promotion.
     pub fn is_sender(&self, tid: i32) -> bool {
         self.state().senders.contains_key(&tid)
     }
 
-    /// The call in which a guest waits for its turn.
+    /// Returns the seccomp notification in which guest `pid` waits for a promotion.
     pub(super) fn waiting_call(&self, pid: u32) -> Option<(Arc<Listener>, u64)> {
         let state = self.state();
         let (_, listener, notification) = state.senders.values().find(|(of, ..)| *of == pid)?;
         Some((Arc::clone(listener), *notification))
     }
 
-    /// A sender need not be waited for: it waits no more.
+    /// Records that a sender's call has been answered, so that it no longer counts as blocked.
     pub(super) fn answered(&self, tid: i32) {
         self.state().senders.remove(&tid);
     }
 }
 
 impl Doors {
-    /// Has guests be still, but for a thread that waits for that, which comes with whether to look `later` than at once. Then does this,
-    /// with whether that thread is still there.
+    /// Quiesces the guests in `pids`, except for the blocked thread `sender`. `later` delays the first check.
+    /// Then calls `then` with whether the sender still exists.
     pub(super) fn keep_still(
         self: &Arc<Self>,
         pids: Vec<u32>,
@@ -104,7 +106,8 @@ impl Doors {
         });
     }
 
-    /// Has a thread of each of these guests, which are still, make calls. Then does this with those that wait in one.
+    /// Injects calls into one thread of each quiesced guest. Then calls `then` with the threads that are
+    /// blocked in such a call.
     pub(super) fn force(
         self: &Arc<Self>,
         calls: Vec<(u32, Vec<ForcedCall>)>,
@@ -116,30 +119,31 @@ impl Doors {
     }
 }
 
-/// Waits until it is nobody else's turn, but not longer than that.
+/// Waits up to `limit` for the exclusive right to quiesce guests.
 pub fn take_turn(doors: &Arc<Doors>, limit: Duration) -> Option<Turn> {
     let (sender, turns) = channel();
-    // If nobody waits any more, the turn is over at once.
+    // If the caller has timed out, the guard is dropped immediately.
     let begin = move |doors: &Arc<Doors>| drop(sender.send(Turn::of_nobody(doors)));
     doors.promotions.queue(doors, Box::new(begin));
     turns.recv_timeout(limit).ok()
 }
 
-/// A turn. When it ends, guests go on, and of what has been made for them nothing is left that they have not got.
+/// Guard for the exclusive right to quiesce guests. Dropping it resumes them and closes any home objects that
+/// were created but not installed.
 pub struct Turn {
     pub(super) doors: Arc<Doors>,
     pub(super) pid: u32,
     pub(super) tid: i32,
-    /// Objects that the sender's deputy has, and nobody else yet.
+    /// Handles of new objects that only the sender's deputy holds so far.
     pub(super) made: Vec<u64>,
-    /// Those of them of which the agent has a copy.
+    /// Handles of new objects for which the agent holds a duplicate.
     pub(super) copied: Vec<u64>,
-    /// Threads that wait to be given descriptors.
+    /// Threads blocked in an injected call to receive descriptors.
     pub(super) waiting: Vec<Waiting>,
 }
 
 impl Turn {
-    /// One that no guest has asked for.
+    /// Creates a guard for an operation that no guest's call triggered.
     pub(super) fn of_nobody(doors: &Arc<Doors>) -> Self {
         Self {
             doors: Arc::clone(doors),
@@ -151,17 +155,18 @@ impl Turn {
         }
     }
 
-    /// Has a guest be still until the turn ends, and waits for that. False: its threads do not stop in time.
+    /// Quiesces a guest until this guard is dropped. Blocks until its threads have stopped, or returns false
+    /// after `limit`.
     pub fn keep_still(&self, pid: u32, limit: Duration) -> bool {
         let (sender, still) = channel();
         self.doors.keep_still(vec![pid], (None, false), move |_, _| {
-            // Nobody may wait any more.
+            // The caller may have timed out.
             let _ = sender.send(());
         });
         still.recv_timeout(limit).is_ok()
     }
 
-    /// Threads have been given descriptors, or will not be.
+    /// Completes the injected calls in which threads wait for descriptors.
     pub(super) fn let_go(&mut self) {
         for waiting in self.waiting.drain(..) {
             if let Err(error) = waiting.listener.answer(waiting.notification, Answer::Result(0)) {
@@ -172,7 +177,7 @@ impl Turn {
 }
 
 impl Turn {
-    /// Nobody gets what has been made.
+    /// Closes the objects created at home that no guest has received.
     pub(super) fn undo(&mut self) {
         for handle in self.made.drain(..) {
             self.doors.close_object(self.pid, handle);
