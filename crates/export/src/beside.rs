@@ -1,7 +1,8 @@
-//! For tests of what the kernel tells about files: what this process starts has, until it is executed, this process's descriptors.
+//! Test helpers that serialize file writes with process spawning, for tests of file notifications.
 //!
-//! A file that one test writes is therefore still open for writing, and closed by somebody else, if another test beside it starts
-//! a program at that moment. So nothing is started while something is written.
+//! A child shares this process's descriptors until it calls `execve`. If one test spawned a program while
+//! another was writing a file, the file would stay open for writing and then be closed by a different
+//! process.
 
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
@@ -14,18 +15,18 @@ fn turn() -> MutexGuard<'static, ()> {
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts a program: it is executed when this returns.
+/// Spawns a program and returns once it has called `execve`.
 pub fn start(command: &mut Command) -> io::Result<Child> {
     let _turn = turn();
     command.spawn()
 }
 
-/// Starts a program and waits for its end.
+/// Spawns a program and waits for it to exit.
 pub fn run(command: &mut Command) -> io::Result<ExitStatus> {
     start(command)?.wait()
 }
 
-/// Writes a file, which nobody has open afterwards.
+/// Writes a file without leaking its descriptor to concurrently spawned children.
 pub fn write(path: &Path, text: &str) {
     let _turn = turn();
     fs::write(path, text).unwrap();

@@ -1,10 +1,10 @@
-//! Home's files, for nodes.
+//! Exports home's files to nodes.
 //!
-//! * [`files`]: answers the file requests of a node's kernel on home's own tree.
-//! * [`coherence`]: what nodes keep of home's files, and what they are told when that changes.
-//! * [`mounts`]: which file systems home has, and where.
+//! * [`files`]: executes file requests from a node's kernel on home's file tree.
+//! * [`coherence`]: tracks what nodes cache and sends invalidations.
+//! * [`mounts`]: home's file systems and their mount points.
 //!
-//! It knows sessions only as somebody who asks: nothing here depends on agents, deputies or jobs.
+//! This crate sees sessions only as clients, and does not depend on agents, deputies or jobs.
 
 #[cfg(test)]
 mod beside;

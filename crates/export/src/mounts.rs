@@ -1,4 +1,4 @@
-//! Home's mounts, as its kernel lists them, and where a node has to tell file systems apart.
+//! Parses home's mount table and determines which file systems a node must present separately.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -12,35 +12,36 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tracing::warn;
 
-/// The list; it says to those who poll it when there are other mounts.
+/// Path of the mount table. Polling it reports mount changes.
 pub const MOUNTS: &str = "/proc/self/mountinfo";
 
-/// File systems whose server is another machine or process, by the beginning of their names.
+/// Type name prefixes of file systems served by another machine or process.
 const SERVED_ELSEWHERE: [&str; 12] = [
     "nfs", "cifs", "smb", "9p", "ceph", "afs", "coda", "lustre", "gfs", "ocfs", "fuse", "orangefs",
 ];
 
-/// A line of the list.
+/// One line of `mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount<'a> {
-    /// Its number, as `statx` has it.
+    /// Mount ID, as reported by `statx`.
     pub id: u32,
     parent: u32,
-    /// Major and minor number.
+    /// Major and minor device numbers.
     pub device: (u32, u32),
-    /// What of the file system is mounted, as the list has it.
+    /// Root of the mount within its file system, escaped as in `mountinfo`.
     root: &'a [u8],
-    /// Where it is mounted.
+    /// Path of the mount point.
     pub point: Vec<u8>,
-    /// Options of the mount, and those that the file system has for all of its mounts; each list with commas.
+    /// Per-mount options and superblock options, each comma-separated.
     pub options: [&'a str; 2],
-    /// Name of the kind of file system.
+    /// File system type.
     pub kind: &'a str,
 }
 
 impl<'a> Mount<'a> {
     fn parse(line: &'a [u8]) -> Option<Self> {
-        // Number, parent, device, root, mount point, options, further fields up to a hyphen, kind, source, options.
+        // Fields: ID, parent, device, root, mount point, options, optional fields up to a hyphen, type,
+        // source, superblock options.
         let mut fields = line.split(|byte| *byte == b' ');
         let mut text = || std::str::from_utf8(fields.next()?).ok();
         let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
@@ -62,13 +63,13 @@ impl<'a> Mount<'a> {
         })
     }
 
-    /// Whether the same is mounted at the same place, however.
+    /// Returns true if both entries mount the same tree at the same place, ignoring options.
     pub fn is_same(&self, other: &Self) -> bool {
         (self.parent, self.device, self.root, &self.point, self.kind)
             == (other.parent, other.device, other.root, &other.point, other.kind)
     }
 
-    /// Its server is another machine or process, which may not answer.
+    /// Returns true if the file system is served by another machine or process, which may not respond.
     pub fn may_hang(&self) -> bool {
         SERVED_ELSEWHERE.iter().any(|name| self.kind.starts_with(name))
     }
@@ -83,7 +84,7 @@ impl<'a> Mount<'a> {
         }
     }
 
-    /// What lies beneath `point`, seen from the outside.
+    /// Returns true if `point` is strictly below this mount's mount point.
     pub fn hides(&self, point: &[u8]) -> bool {
         point
             .strip_prefix(&*self.point)
@@ -91,12 +92,12 @@ impl<'a> Mount<'a> {
     }
 }
 
-/// The mounts of a list.
+/// Parses the contents of `mountinfo`.
 pub fn parse(list: &[u8]) -> impl Iterator<Item = Mount<'_>> {
     list.split(|byte| *byte == b'\n').filter_map(Mount::parse)
 }
 
-/// Octal escapes are what they stand for.
+/// Decodes the octal escapes in a `mountinfo` field.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -120,16 +121,16 @@ fn unescape(field: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// What a node has been told of home's file systems.
+/// Home's file systems, as last announced to a node.
 #[derive(Debug, Default)]
 pub struct Told {
-    /// The list, if it can be read: otherwise all have one number on the node.
+    /// The open `mountinfo` file. If it is unavailable, all file systems share one device number on the node.
     list: Option<File>,
     systems: FileSystems,
 }
 
 impl Told {
-    /// Looks for the first time.
+    /// Reads the initial mount table.
     pub fn new() -> Self {
         let mut told = Self {
             list: File::open(MOUNTS)
@@ -152,7 +153,7 @@ impl Told {
         }
     }
 
-    /// Looks again. True if the node has to be told.
+    /// Polls the mount table. Returns true if it changed in a way that must be announced to the node.
     pub fn has_news(&mut self) -> bool {
         let Some(list) = &self.list else {
             return false;
@@ -180,19 +181,20 @@ impl Told {
             .collect()
     }
 
-    /// What all mount points of home are called.
+    /// Returns the last path components of all of home's mount points.
     pub fn names(&self) -> &Names {
         &self.systems.names
     }
 
-    /// Device numbers of file systems by their numbers there, if guests tell apart this many.
+    /// Returns the device numbers of the first `count` file systems, which guests see as separate, in the
+    /// node's index order.
     pub fn told_apart(&self, count: u32) -> Vec<u64> {
         let devices = self.systems.devices.iter();
         devices.take(count as usize).copied().collect()
     }
 }
 
-/// Last components of mount points, and whether asking for anything there may take for ever.
+/// Maps the last component of each mount point to whether accessing it may block indefinitely.
 pub type Names = HashMap<Box<[u8]>, bool>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -204,7 +206,8 @@ struct FileSystems {
     names: Names,
 }
 
-/// The number by which programs tell its files from others'. The list has another one for parts of a file system that has several.
+/// Returns the device number that `stat` reports for a mount's files. For btrfs subvolumes it differs from
+/// the one in `mountinfo`.
 fn device(mount: &Mount<'_>) -> Option<u64> {
     let (mut major, mut minor) = mount.device;
     if mount.kind == "btrfs" {
@@ -216,7 +219,7 @@ fn device(mount: &Mount<'_>) -> Option<u64> {
 }
 
 impl FileSystems {
-    /// Those in a list. What was there `before` keeps its number.
+    /// Builds the table from `mountinfo` contents. Devices in `before` keep their indices.
     fn of(list: &[u8], before: &[u64], device: impl Fn(&Mount<'_>) -> Option<u64>) -> Self {
         let mounts: Vec<_> = parse(list).collect();
         let mut children: HashMap<u32, Vec<&Mount<'_>>> = HashMap::new();
@@ -230,7 +233,7 @@ impl FileSystems {
         };
         let mut seen = Vec::new();
         let mut search = vec![root];
-        // Each mount has one parent, so none is met twice.
+        // Each mount has one parent, so none is visited twice.
         while let Some(mount) = search.pop() {
             let beside = on(mount);
             for child in beside {
@@ -239,7 +242,7 @@ impl FileSystems {
                     .any(|other| other.id != child.id && other.hides(&child.point));
                 if !is_hidden && child.id != mount.id {
                     search.push(child);
-                    // What is to be mounted there, asking would mount.
+                    // Skip autofs: accessing it would trigger the mount.
                     if top(child) && child.kind != "autofs" {
                         seen.push(*child);
                     }
@@ -266,14 +269,14 @@ impl FileSystems {
         let mut is_whole = true;
         for (device, mount) in &seen {
             let is_free = |known: &u64| !seen.iter().any(|(other, _)| other == known);
-            // The root's is never another's.
+            // The root's index is never reused.
             let place = match systems.devices.iter().position(|known| known == device) {
                 None => systems.devices.iter().skip(1).position(is_free).map(|at| at + 1),
                 known => known,
             };
             let number = place.unwrap_or(systems.devices.len());
             if number >= FILE_SYSTEMS_MAX || systems.points.len() >= MOUNT_POINTS_MAX {
-                // The node has to know that others are among its own.
+                // The node must learn that some file systems were omitted and appear as part of others.
                 is_whole = false;
                 continue;
             }

@@ -1,42 +1,42 @@
-//! The kernel's events taken apart.
+//! Parser for fanotify events.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::sys::HANDLE_BYTES_MAX;
 
-/// What the kernel writes at most for one event: its head, and records of a directory with a name and of a file.
+/// Maximum size of one info record in an event: header, file handle and name.
 const RECORD_BYTES_MAX: usize = 4 + 8 + 8 + HANDLE_BYTES_MAX + 256 + 8;
 
-/// Room for some events at least.
+/// Size of the event read buffer, enough for several events of maximum size.
 pub const BUFFER_BYTES: usize = 64 << 10;
 
 const _: () = assert!(BUFFER_BYTES > 24 + 4 * RECORD_BYTES_MAX);
 
-/// What an inode is called in events: its file system's id, and its handle there.
+/// Identifies an inode in fanotify events, by file system ID and file handle.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Key {
     /// `f_fsid` of `statfs`.
     pub file_system: [u8; 8],
-    /// The handle's kind.
+    /// File handle type.
     pub kind: i32,
-    /// The handle.
+    /// File handle bytes.
     pub handle: Box<[u8]>,
 }
 
-/// One event.
+/// A parsed fanotify event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// `FAN_*` bits.
     pub mask: u64,
-    /// The process whose doing it is, 0 if that is not to be known.
+    /// Pid of the process that caused the event; 0 if the kernel does not disclose it.
     pub pid: i32,
-    /// The directory, and the name in it, if it is about a name.
+    /// Parent directory and entry name, if the event concerns a directory entry.
     pub place: Option<(Key, Vec<u8>)>,
-    /// The file or directory itself.
+    /// The affected file or directory.
     pub target: Option<Key>,
 }
 
-/// The kernel says what cannot be.
+/// Error for event data that cannot be parsed.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub struct Malformed;
 
@@ -72,7 +72,8 @@ const FAN_EVENT_INFO_TYPE_FID: u8 = 1;
 const FAN_EVENT_INFO_TYPE_DFID_NAME: u8 = 2;
 const FAN_EVENT_INFO_TYPE_DFID: u8 = 3;
 
-/// Takes the first of several events. Whatever is not understood is an error: something may have changed.
+/// Parses the first event in `bytes` and returns it with the remainder. Unrecognized data is an error, since
+/// it may hide a change.
 pub fn next_event(bytes: &[u8]) -> Result<Option<(Event, &[u8])>, Malformed> {
     if bytes.is_empty() {
         return Ok(None);
@@ -121,7 +122,7 @@ pub fn next_event(bytes: &[u8]) -> Result<Option<(Event, &[u8])>, Malformed> {
     Ok(Some((event, rest)))
 }
 
-/// A handle, and what follows it.
+/// Parses a file handle and returns it with the remaining bytes.
 fn key(body: &[u8]) -> Result<(Key, &[u8]), Malformed> {
     let (head, rest) = HandleHead::read_from_prefix(body).map_err(|_| Malformed)?;
     let bytes = u32::from_ne_bytes(head.bytes) as usize;

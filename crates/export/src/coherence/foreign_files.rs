@@ -1,9 +1,13 @@
-//! Another user's files. Only a file's owner can ask who has it open, so it is its age that tells whether somebody stores into it through
-//! a mapping: the kernel writes out what has been stored, and at the first store after that the file gets a new time.
+//! Heuristic detection of mmap writers on files owned by other users.
 //!
-//! What has just been installed counts as unchanged at any age: programs and libraries wherever they are, and all that is below `/usr` and `/etc`, which
-//! by the Filesystem Hierarchy Standard is static. Whoever makes such a file may store into a mapping, but nobody uses it before it is done; and a program
-//! that fetched its libraries and modules again after each message from home would not get on where home is far.
+//! Only a file's owner can probe it with a lease, so the age of its mtime is used instead: the kernel
+//! periodically writes back dirty pages, and the next store then updates the mtime.
+//!
+//! Installed files are assumed to have no writers regardless of age. These are programs and libraries
+//! anywhere, and everything under `/usr` and `/etc`, which the Filesystem Hierarchy Standard defines as
+//! static. An installer may write such a file through a mapping, but the file is not used until it is
+//! complete. Over a high-latency link, a program that refetched its libraries and modules after every message
+//! from home would make no progress.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::LazyLock;
@@ -14,16 +18,16 @@ use rustix::fs::{CWD, Mode, OFlags};
 use super::Writers;
 use crate::files::proc_path;
 
-/// Least age, whatever the kernel does.
+/// Lower bound on the mtime age threshold, regardless of the kernel's writeback settings.
 const AGE_MIN: Duration = Duration::from_secs(60);
 
-/// The age where the kernel writes out nothing by itself.
+/// The mtime age threshold used when there is no periodic writeback.
 const AGE_WITHOUT: Duration = Duration::from_secs(3600);
 
-/// File systems that have nowhere to write to: only the first store gives a file a new time.
+/// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
 const KEPT_IN_MEMORY: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
-/// At this age a file into which somebody stores all the time would have got a new time.
+/// Time within which continuous mmap stores to a file would have updated its mtime.
 static AGE: LazyLock<Duration> = LazyLock::new(|| {
     let setting = |name| {
         let text = std::fs::read_to_string(format!("/proc/sys/vm/{name}")).ok()?;
@@ -37,7 +41,8 @@ static AGE: LazyLock<Duration> = LazyLock::new(|| {
     )
 });
 
-/// What is older than `expire` is written out, which is looked for every `writeback`.
+/// Computes the age threshold, given that the kernel writes back pages dirty for longer than `expire` and
+/// checks every `writeback`.
 fn age(expire: Option<Duration>, writeback: Option<Duration>) -> Duration {
     match (expire, writeback) {
         (Some(expire), Some(writeback)) if !writeback.is_zero() => {
@@ -47,7 +52,7 @@ fn age(expire: Option<Duration>, writeback: Option<Duration>) -> Duration {
     }
 }
 
-/// Whether anybody may store into another user's file without opening it first, as far as can be told. `file` is any descriptor of it.
+/// Estimates whether another user's file has mmap writers. `file` may be any kind of descriptor.
 pub(super) fn writers(file: BorrowedFd<'_>) -> Writers {
     match is_left_alone(file) {
         true => Writers::None,
@@ -74,7 +79,7 @@ fn is_left_alone(file: BorrowedFd<'_>) -> bool {
         || is_program(file)
 }
 
-/// Whether a file is where the system's packages are.
+/// Returns true if the file is under `/usr` or `/etc`.
 fn is_static(file: BorrowedFd<'_>) -> bool {
     rustix::fs::readlink(&*proc_path(file), Vec::new()).is_ok_and(|path| {
         [b"/usr/", b"/etc/"]
@@ -109,7 +114,7 @@ mod tests {
     fn a_file_is_left_alone_when_stores_would_have_shown() {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         assert_eq!(age(seconds(30), seconds(5)), AGE_MIN);
-        // As laptops have it.
+        // Typical laptop settings.
         assert_eq!(age(seconds(600), seconds(60)), Duration::from_secs(720));
         assert_eq!(age(seconds(30), seconds(0)), AGE_WITHOUT);
         assert_eq!(age(None, seconds(5)), AGE_WITHOUT);

@@ -1,14 +1,14 @@
-//! What has changed for one session, in order: pure bookkeeping.
+//! The ordered change log of one session. Does no I/O.
 //!
-//! Changes are numbered. Those that the node has not been told go ahead of the next frame. A reply whose request was begun
-//! before a change may speak of what was before it; so it is followed by all changes since.
+//! Changes have sequence numbers. Unsent changes go to the node before the next frame. A reply to a request
+//! that started before a change may be stale, so it is followed by all changes since the request started.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
 
-/// Changes kept for requests that have been begun; more than that are *everything*.
+/// Maximum number of changes retained for in-flight requests. Falling further behind invalidates everything.
 const KEPT_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,28 +45,28 @@ impl Entry {
     }
 }
 
-/// See the module. Everything but [`end`](Self::end) is for who holds the registry.
+/// A session's change log. Everything except [`end`](Self::end) requires the registry lock.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// The last changes; the number of the first of them is `end` less their count.
+    /// The most recent changes. The first has sequence number `end - kept.len()`.
     kept: VecDeque<Entry>,
-    /// How many have been told.
+    /// Number of changes already sent to the node.
     told: u64,
 }
 
-/// The number of the next change of a session, for those who begin a request.
+/// The sequence number of a session's next change, sampled without locking when a request starts.
 #[derive(Debug, Default)]
 pub struct End(AtomicU64);
 
 impl End {
-    /// The number.
+    /// Returns the next sequence number.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
 }
 
 impl Log {
-    /// Something has changed.
+    /// Appends a change to the log.
     pub fn push(&mut self, end: &End, change: Change<'_>) {
         let entry = Entry::of(change);
         let number = end.get();
@@ -77,23 +77,23 @@ impl Log {
         end.0.store(number + 1, Ordering::SeqCst);
     }
 
-    /// Whether there is something that has not been told.
+    /// Returns true if the log has unsent changes.
     pub fn has_news(&self, end: &End) -> bool {
         self.told < end.get()
     }
 
-    /// Appends what has not been told, which counts as told from now on.
+    /// Appends the unsent changes to `payload` and marks them as sent.
     pub fn tell(&mut self, end: &End, payload: &mut Vec<u8>) {
         self.since(end, self.told, payload);
         self.told = end.get();
     }
 
-    /// Appends all changes from the one with this number on.
+    /// Appends all changes with sequence number `begin` or later to `payload`.
     pub fn since(&self, end: &End, begin: u64, payload: &mut Vec<u8>) {
         self.between(end, begin, end.get(), payload);
     }
 
-    /// Appends all changes from the one with this number on, to the one before the number `until`.
+    /// Appends the changes with sequence numbers in `begin..until` to `payload`.
     pub fn between(&self, end: &End, begin: u64, until: u64, payload: &mut Vec<u8>) {
         let last = end.get();
         if until.min(last) <= begin {

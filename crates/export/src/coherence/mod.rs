@@ -1,41 +1,46 @@
-//! Coherence: what nodes keep of home's files, and what they are told when that changes.
+//! Cache coherence: tracks which of home's files the nodes cache, and sends invalidations when they change.
 //!
-//! The agent has one fanotify group. Every file, directory and link of which a session's node may keep something is marked, by its
-//! inode; so it does not matter by which name, mount or process it is changed. Before each frame to a node the group's queue is
-//! drained, and what has changed goes ahead of the frame ([`Piggyback`](afield_link::piggyback::Piggyback)). An idle node is told by a thread.
+//! The agent has one fanotify group. Every file, directory and symlink that a node may cache has an inode
+//! mark, so a change is seen regardless of the name, mount or process involved. Before each frame to a node,
+//! the event queue is drained and invalidations are sent first
+//! ([`Piggyback`](afield_link::piggyback::Piggyback)). A background thread notifies idle nodes.
 //!
-//! The rule for those who answer a node: *mark, then look, then say that it is valid*. A change between look and answer
-//! is told after the answer ([`Session::write_behind`]).
+//! Request handlers must *mark the inode, then read its state, then declare the result cacheable*. A change
+//! between the read and the reply is sent after the reply ([`Session::trailer`]).
 //!
-//! The agent's own changes are known by its pid: the node that asked for one knows of it, all others are told.
+//! The agent recognizes its own changes by pid. The node that requested a change already knows about it; all
+//! other nodes are notified.
 //!
-//! A store into a shared mapping makes no event. So contents and attributes of a file count as watched only while nobody else has
-//! it open for writing, which a lease tells that is had for a moment; an `open` is an event, at which it is found out again.
+//! A store to a shared mapping raises no event. A file's contents and attributes are therefore cacheable only
+//! while no other process has it open for writing. This is tested by briefly taking a lease, and tested again
+//! on each open event.
 //!
-//! Where the queue overflows or marks are refused, everything is revalidated. Where something is mounted or unmounted, its mount point's name is, and
-//! everything if more may have changed by that (`remounts`).
+//! If the queue overflows or the mark limit is reached, everything is invalidated. A mount or unmount
+//! invalidates the mount point's dentry, or everything if its effects may be wider (`remounts`).
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | `sys` | fanotify, handles, leases |
-//! | `event` | the kernel's events taken apart |
-//! | `mark` | a watched inode |
-//! | `log` | what one session is to be told |
-//! | `session` | one session's part |
-//! | `remounts` | what other mounts change |
-//! | `settled` | files of which nobody says who has them open |
-//! | [`mounts`] | where nothing can be watched |
+//! | `sys` | fanotify, file handles, leases |
+//! | `event` | fanotify event parser |
+//! | `watch` | state of a watched inode |
+//! | `log` | per-session change log |
+//! | `session` | per-session interface |
+//! | `remounts` | invalidation after mount changes |
+//! | `foreign_files` | files that cannot be probed for writers |
+//! | [`mounts`] | mounts that cannot be watched |
 //!
-//! **How long a file is** the node's kernel knows by attributes only, and it drops an attribute reply that crosses an invalidation. So home
-//! sends the new attributes along with a change ([`Now`](afield_link::invalidation::Now)), and a process in the world (`node::world::looker`)
-//! makes the kernel ask for them before anybody can have heard of the change.
+//! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
+//! reply that races with an invalidation. Home therefore sends the new attributes with each change
+//! ([`Now`](afield_link::invalidation::Now)), and the revalidation helper in the sandbox
+//! (`node::world::looker`) makes the kernel request them before any guest can learn of the change.
 //!
-//! **Not watched**, and so valid for no time: FIFOs, devices and sockets; what the agent may not read; file systems whose changes do not all
-//! come from this kernel (network, FUSE, `/proc`, `/sys`); names in directories that not all guests may search, once the guests of a root's
-//! session have different ids.
+//! **Not watched**, and therefore not cached: FIFOs, devices and sockets; files that the agent cannot read;
+//! file systems that can change without a local event (network, FUSE, `/proc`, `/sys`); and entries of
+//! directories that not all guests may search, once the guests of a root session have different IDs.
 //!
-//! **Leases** (`F_SETLEASE`, returned at once) tell whether anybody has a file open for writing. Where nothing is open, asking is itself an
-//! `open`, which other agents notice, so there is a limit to it.
+//! **Leases** (`F_SETLEASE`, released immediately) reveal whether a file is open for writing. If the agent
+//! does not have the file open, the probe needs an `open` that other agents see as an event, so such probes
+//! are rate-limited.
 
 mod event;
 mod foreign_files;
@@ -72,7 +77,7 @@ use remounts::Remounts;
 pub use session::{Begun, Changing, Session};
 pub use watch::{Mark, Search, Writers};
 
-/// Events of a directory: what happens to its names, and to itself.
+/// Event mask for directories: changes to entries and to the directory itself.
 const DIRECTORY_MASK: u64 = libc::FAN_CREATE
     | libc::FAN_DELETE
     | libc::FAN_MOVED_FROM
@@ -82,7 +87,7 @@ const DIRECTORY_MASK: u64 = libc::FAN_CREATE
     | libc::FAN_MOVE_SELF
     | libc::FAN_ONDIR;
 
-/// Events of a regular file.
+/// Event mask for regular files.
 const FILE_MASK: u64 = libc::FAN_MODIFY
     | libc::FAN_ATTRIB
     | libc::FAN_OPEN
@@ -90,62 +95,66 @@ const FILE_MASK: u64 = libc::FAN_MODIFY
     | libc::FAN_DELETE_SELF
     | libc::FAN_MOVE_SELF;
 
-/// Events of a symbolic link.
+/// Event mask for symbolic links.
 const LINK_MASK: u64 = libc::FAN_ATTRIB | libc::FAN_DELETE_SELF | libc::FAN_MOVE_SELF;
 
-/// Events about names.
+/// Events that add or remove a directory entry.
 const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO;
 
-/// Reads in a row after which it is given up to keep pace with what changes.
+/// Maximum number of consecutive reads of the event queue before giving up and invalidating everything.
 const READS_MAX: usize = 1000;
 
-/// Between two times at which all marks are taken off because there are too many.
+/// Minimum interval between flushes of all marks when the mark limit is reached.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// For how long contents that others can store into outlive the arrival of contents of other files. A program may need parts of several
-/// files at a time: if each took the others back it would never have them all.
+/// How long cached data of a file with external writers survives replies that carry data of other such files.
+/// A program may need pages of several files at once, and would livelock if each reply invalidated the
+/// others.
 const TOGETHER: Duration = Duration::from_secs(1);
 
-/// Pause of the thread that tells idle nodes, so that a busy one is not told piecemeal.
+/// Sleep between iterations of the notifier thread, so that invalidations for a busy node are batched.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// The longest such pause, while events come of which no node has to hear: a busy home opens its libraries thousands of times a second.
+/// Maximum sleep of the notifier thread, which backs off while events affect no node. A busy home opens its
+/// libraries thousands of times per second.
 const PAUSE_MAX: Duration = Duration::from_millis(32);
 
 /// `FS_CASEFOLD_FL`.
 const CASEFOLD: u32 = 0x4000_0000;
 
-/// Between two looks at whether anybody is left to be told.
+/// Interval at which the idle notifier thread checks whether the registry still exists.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Lends the way to a node.
+/// Gives the registry access to a session's inodes.
 pub trait Ways: Send + Sync {
-    /// Calls `look` with an `O_PATH` descriptor of the node if there is one at hand, without opening anything. False if there is none.
+    /// Calls `look` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
+    /// a file.
     fn lend(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
 
-    /// The same with one that is open for reading only.
+    /// Calls `look` with an already open read-only descriptor of the inode. Returns false if there is none.
     fn lend_open(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
 
-    /// What a regular file is now, if that can be seen without opening anything.
+    /// Returns a regular file's current attributes, if available without opening anything.
     fn now(&self, node: u64) -> Option<Attributes>;
 }
 
-/// What of a file system can be watched.
+/// A file system that can be watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileSystem {
-    /// Its id in events.
+    /// The file system ID used in fanotify events.
     id: [u8; 8],
 }
 
 impl FileSystem {
-    /// The file system that a file is on, by any descriptor; `None` if its files may change without an event.
+    /// Returns the file system that contains `file`, or `None` if its files can change without an event.
     pub fn of(file: impl AsFd) -> Option<Self> {
         let (magic, id) = sys::file_system(file.as_fd()).ok()?;
         (id != [0; 8] && tells(magic)).then_some(Self { id })
     }
 }
 
-/// Whether all changes on such a file system come from this kernel's own calls on it: by the magic numbers of `statfs`.
+/// Returns true if the file system type with this `statfs` magic number changes only through local system
+/// calls.
 fn tells(magic: u32) -> bool {
     matches!(
         magic,
@@ -164,7 +173,7 @@ fn tells(magic: u32) -> bool {
     )
 }
 
-/// Who watches a mark.
+/// A subscriber to a mark: a session, and its ID for the inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Watcher {
     session: u32,
@@ -177,28 +186,28 @@ struct Record {
     watchers: Vec<Watcher>,
 }
 
-/// What the registry knows of a session.
+/// The registry's per-session state.
 struct Listener {
     log: Log,
     end: Arc<End>,
     author: Arc<Author>,
     ways: Weak<dyn Ways>,
-    /// Nodes that others write to, of which contents have been sent since they were last said to have changed.
+    /// Hot inodes: files with external writers whose data has been sent since their last invalidation.
     hot: HashMap<u64, Instant>,
-    /// The number of the first change that was told of such files ahead of the last frame.
+    /// Sequence number of the first hot-file invalidation that preceded the last frame.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
-    /// Sends what there is to tell.
+    /// Callback that sends pending invalidations.
     teller: Option<Teller>,
 }
 
-/// Files that have been opened, and by whom.
+/// Maps recently opened files to the pids that opened them.
 type Opened = HashMap<Key, HashSet<i32>>;
 
-/// Has a session's node told, without waiting.
+/// A non-blocking callback that sends pending invalidations to a session's node.
 type Teller = Arc<dyn Fn() + Send + Sync>;
 
-/// Whether a session may have made changes since the last look.
+/// Tracks whether a session may have modified files since the event queue was last drained.
 #[derive(Debug, Default)]
 struct Author {
     active: AtomicU32,
@@ -214,25 +223,25 @@ struct State {
     reset: Option<Instant>,
 }
 
-/// The agent's group. See the module.
+/// The agent's fanotify group and registry of watched inodes. See the module documentation.
 pub struct Coherence {
     group: OwnedFd,
-    /// What is mounted.
+    /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
     /// Events with this pid are the agent's own.
     pid: i32,
-    /// Whose process this is.
+    /// Whether the agent runs as root.
     root: bool,
-    /// Numbers marks.
+    /// Sequence number for the next mark.
     stamp: AtomicU64,
-    /// How many there are.
+    /// Number of marks in the registry.
     marks: AtomicUsize,
-    /// How often mounts, or everything, have changed.
+    /// Generation counter, incremented on each mount change or full invalidation.
     resets: AtomicU64,
     state: Mutex<State>,
-    /// Shared by those who hold a lease for a moment.
+    /// Read-locked during lease probes; write-locked to exclude them.
     probing: RwLock<()>,
-    /// Held by who does.
+    /// Serializes lease probes.
     asking: Mutex<()>,
 }
 
@@ -243,7 +252,7 @@ impl fmt::Debug for Coherence {
 }
 
 impl Coherence {
-    /// A group of the agent's own, with a thread that tells idle sessions.
+    /// Creates the fanotify group and starts the thread that notifies idle sessions.
     pub fn start() -> io::Result<Arc<Self>> {
         let coherence = Self::new()?;
         let weak = Arc::downgrade(&coherence);
@@ -276,7 +285,7 @@ impl Coherence {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes note of all that has changed.
+    /// Drains pending file and mount events into the sessions' change logs.
     fn drain(&self, state: &mut State) {
         if self.marks.load(Ordering::SeqCst) == 0 {
             return;
@@ -295,7 +304,7 @@ impl Coherence {
         }
         let (changed, mounted) = (!polls[0].revents().is_empty(), !polls[1].revents().is_empty());
         if mounted {
-            // Options of mounts are read again.
+            // Force cached mount options to be reloaded.
             self.resets.fetch_add(1, Ordering::SeqCst);
             if !remounts.tell(state) {
                 self.reset(state);
@@ -345,7 +354,7 @@ impl Coherence {
         self.look_for_writers(state, opened);
     }
 
-    /// Nothing that any node keeps can be relied on, and nothing is watched any more.
+    /// Removes all marks and invalidates everything on every node.
     fn reset(&self, state: &mut State) {
         self.resets.fetch_add(1, Ordering::SeqCst);
         let _ = sys::remove_all_marks(self.group.as_fd());
@@ -364,7 +373,7 @@ impl Coherence {
             return self.reset(state);
         }
         let own = event.pid == self.pid;
-        // The only one who can have done it, and so knows of it.
+        // If only one session can have made the change, that session already knows about it.
         let author = match authors.len() {
             1 if own => authors.iter().next().copied(),
             _ => None,
@@ -398,7 +407,8 @@ impl Coherence {
         if has(libc::FAN_OPEN) && !own && mark.askable && mark.writers() == Writers::None {
             opened.entry(key.clone()).or_default().insert(event.pid);
         }
-        // Of a file that others may store into, nodes keep nothing past the next message: that somebody opens it is no news.
+        // Nodes cache a file with external writers only until the next message, so an open alone needs no
+        // invalidation.
         let is_news = event.mask & !libc::FAN_OPEN != 0;
         let written =
             has(libc::FAN_MODIFY) || !own && (has(libc::FAN_CLOSE_WRITE) || is_news && doubtful(&mark));
@@ -411,17 +421,18 @@ impl Coherence {
             mark.doubt_writers();
         }
         if has(libc::FAN_DELETE_SELF) && state.records.remove(key).is_some() {
-            // The kernel has taken the mark off.
+            // The kernel has removed the mark.
             mark.end();
             self.marks.fetch_sub(1, Ordering::SeqCst);
         }
     }
 
-    /// Finds out who writes to files that somebody has opened, once for all who have opened one since the last time.
+    /// Probes recently opened files for writers, once per file regardless of the number of opens.
     fn look_for_writers(&self, state: &mut State, opened: Opened) {
         let mut agents = HashMap::new();
         for (key, pids) in opened {
-            // Other agents do not map files; and they would take the look for somebody's opening of it, and look in turn.
+            // Ignore other agents: they do not map files, and would see our probe as an open and probe in
+            // turn.
             let mut others = pids
                 .into_iter()
                 .filter(|pid| !*agents.entry(*pid).or_insert_with(|| is_agent(*pid)));
@@ -443,7 +454,7 @@ impl Coherence {
         mark.doubt_writers();
         let doubts = mark.doubts();
         let mut writers = Writers::Unknown;
-        // What is open already can be asked without anybody's noticing.
+        // Probing through an already open descriptor raises no event.
         let asked = lend(state, &mark.key, &mut |ways, node| {
             ways.lend_open(node, &mut |file| writers = self.writers_beside(file))
         });
@@ -458,7 +469,8 @@ impl Coherence {
         mark.set_writers(writers, doubts);
     }
 
-    /// A directory's rights may have changed, and so who may use names in it that nodes keep.
+    /// Rechecks a directory's search permission after an attribute change, since it determines whether nodes
+    /// may cache the entries.
     fn search_again(&self, state: &mut State, mark: &Arc<Mark>) {
         let before = mark.search();
         mark.doubt_search();
@@ -469,12 +481,14 @@ impl Coherence {
         });
         mark.set_search(search, doubts);
         if before == Search::All && search == Search::Some {
-            // Whoever did it: names in it may not be used by all who know them.
+            // Notify even the session that made the change: cached entries are no longer valid for all
+            // guests.
             tell(state, &mark.key, None, |node| Change::Attributes { node });
         }
     }
 
-    /// Whether anybody may store into a file without opening it first. `file` is any descriptor of it.
+    /// Determines whether a file is open for writing, by reopening and probing it. `file` may be any kind of
+    /// descriptor.
     fn writers_of(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         if !mark.askable {
             return foreign_files::writers(file);
@@ -486,7 +500,7 @@ impl Coherence {
         }
     }
 
-    /// The same, by a descriptor that is open for reading.
+    /// Determines whether a file is open for writing, using an existing read-only descriptor.
     fn writers_beside(&self, open: BorrowedFd<'_>) -> Writers {
         match self.is_unwritten(open, false) {
             Ok(true) => Writers::None,
@@ -498,12 +512,12 @@ impl Coherence {
 
     fn is_unwritten(&self, file: BorrowedFd<'_>, writable: bool) -> rustix::io::Result<bool> {
         let _probing = self.probing.read().unwrap_or_else(PoisonError::into_inner);
-        // Two who ask by one descriptor would give back each other's lease.
+        // Concurrent probes on one descriptor would release each other's lease.
         let _asking = self.asking.lock().unwrap_or_else(PoisonError::into_inner);
         sys::is_unwritten(file, writable)
     }
 
-    /// Who may search a directory.
+    /// Determines whether all guests have search permission on a directory.
     fn search_of(&self, directory: BorrowedFd<'_>) -> Search {
         let path = proc_path(directory);
         let all = if self.root {
@@ -514,7 +528,7 @@ impl Coherence {
                     Err(Errno::NODATA | Errno::OPNOTSUPP)
                 )
         } else {
-            // All guests are this user.
+            // All guests run as the agent's user.
             let flags = rustix::fs::AtFlags::EACCESS;
             rustix::fs::accessat(rustix::fs::CWD, &*path, rustix::fs::Access::EXEC_OK, flags).is_ok()
         };
@@ -522,12 +536,12 @@ impl Coherence {
     }
 }
 
-/// Somebody else may be storing into a file.
+/// Returns true if another process may be writing to the file through a mapping.
 fn doubtful(mark: &Mark) -> bool {
     !mark.directory && mark.writers() != Writers::None
 }
 
-/// Whether upper and lower case are the same in a directory, as far as that can be found out.
+/// Returns true if a directory is known to be case-insensitive.
 fn folds_case(directory: BorrowedFd<'_>) -> bool {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     rustix::fs::openat(rustix::fs::CWD, &*proc_path(directory), flags, Mode::empty())
@@ -535,12 +549,12 @@ fn folds_case(directory: BorrowedFd<'_>) -> bool {
         .is_ok_and(|flags| flags.bits() & CASEFOLD != 0)
 }
 
-/// Whether a process is an agent like this one.
+/// Returns true if `pid` is an afield agent.
 fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Sessions that may have made changes since this was asked last.
+/// Returns the sessions that may have modified files since the last call with `forget` set.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
         let done = match forget {
@@ -559,7 +573,8 @@ fn authors_now(state: &State) -> HashSet<u32> {
     authors(state, false)
 }
 
-/// Tells who watches something what has changed; not the session that has changed it, unless it knows it as several nodes.
+/// Logs a change for every watcher of `key`. Skips the `author` session, unless it has several inode IDs for
+/// the file.
 fn tell<'a>(state: &mut State, key: &Key, author: Option<u32>, change: impl Fn(u64) -> Change<'a>) {
     let State {
         records, listeners, ..
@@ -583,7 +598,7 @@ fn tell<'a>(state: &mut State, key: &Key, author: Option<u32>, change: impl Fn(u
     }
 }
 
-/// Asks those who watch something in turn, until one has lent something; whether one has.
+/// Calls `ask` for each watcher of `key` until one provides a descriptor. Returns whether any did.
 fn lend(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn Ways, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;
@@ -608,14 +623,14 @@ impl Coherence {
         state.records.remove(&mark.key);
         self.marks.fetch_sub(1, Ordering::SeqCst);
         if let Some(file) = file {
-            // Whatever the mark is of, all of it goes.
+            // Remove all event bits, whatever the file type.
             let mask = DIRECTORY_MASK | FILE_MASK | LINK_MASK;
             let _ = sys::remove_mark(self.group.as_fd(), mask, &proc_path(file));
         }
     }
 }
 
-/// Tells idle sessions what has changed.
+/// Main loop of the thread that sends invalidations to idle sessions.
 fn watch(group: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
     let mut left = false;
     let mut pause = PAUSE;
@@ -630,7 +645,7 @@ fn watch(group: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
             tv_sec: limit.as_secs() as i64,
             tv_nsec: limit.subsec_nanos().into(),
         };
-        // Interrupted or not, everything is looked at.
+        // The result is irrelevant: all sources are checked below, even after `EINTR`.
         let _ = poll(&mut polls, Some(&limit));
         let Some(coherence) = coherence.upgrade() else {
             return;

@@ -1,26 +1,28 @@
-//! Which mounts are watched: for `afield doctor`.
+//! Reports which mounts cannot be watched, for `afield doctor`.
 
 use std::io;
 
 use super::sys;
 use crate::mounts::{MOUNTS, parse};
 
-/// File systems all of whose changes come from this kernel's own calls on them, by their names in `/proc/self/mountinfo`.
-/// What [`tells`](super::tells) says by number.
+/// File system types that change only through local system calls, as named in `/proc/self/mountinfo`. Mirrors
+/// the magic numbers in [`tells`](super::tells).
 const TELLING: [&str; 14] = [
     "ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "devtmpfs", "ramfs", "overlay", "f2fs", "bcachefs",
     "squashfs", "erofs", "iso9660",
 ];
 
-/// Whether changes on file systems of this kind are told.
+/// Returns true if changes on this file system type raise fanotify events.
 pub(super) fn tells_all(kind: &str) -> bool {
     TELLING.contains(&kind)
 }
 
-/// Mount points (with the kind of file system) of whose files nodes keep nothing, those below another one left out.
+/// Returns the mount point and type of each file system that nodes cannot cache, omitting mounts nested under
+/// another listed one.
 ///
 /// # Errors
-/// Nothing at all can be watched.
+///
+/// Fails if fanotify or the mount table is unavailable, in which case nothing can be watched.
 pub fn unwatched() -> io::Result<Vec<(String, String)>> {
     sys::new_group()?;
     Ok(unwatched_of(&std::fs::read(MOUNTS)?))

@@ -1,7 +1,7 @@
-//! What other mounts change of what nodes keep: the names of mount points, as a rule, and nothing else.
+//! Invalidation after mount table changes. Usually only the dentries of the mount points are affected.
 //!
-//! The list of mounts says what there is, but not that something has been unmounted and mounted again in the meantime, when it has got its old number back.
-//! Since Linux 6.8 mounts have numbers, too, that are used once; if those have changed more than the list has, anything may have.
+//! `mountinfo` does not reveal an unmount followed by a mount that reuses the same ID. Since Linux 6.8,
+//! mounts also have unique IDs; if these show more changes than `mountinfo` does, everything is invalidated.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -19,7 +19,7 @@ use super::event::Key;
 use super::{State, sys, tell};
 use crate::mounts::{MOUNTS, Mount, parse};
 
-/// The mounts as they were when they were last looked at.
+/// The most recent snapshot of the mount table.
 #[derive(Debug)]
 pub(super) struct Remounts {
     list: File,
@@ -38,7 +38,7 @@ impl Remounts {
         Ok(remounts)
     }
 
-    /// Says to those who poll it when there are other mounts.
+    /// Returns a poll entry that becomes ready when the mount table changes.
     pub(super) fn polled(&self) -> PollFd<'_> {
         PollFd::new(&self.list, PollFlags::PRI)
     }
@@ -50,7 +50,8 @@ impl Remounts {
         self.list.read_to_end(&mut self.text).map(drop)
     }
 
-    /// Looks again, and tells of names that mean something else now. False if more may have changed.
+    /// Rereads the mount table and invalidates the affected dentries. Returns false if a full invalidation is
+    /// needed.
     pub(super) fn tell(&mut self, state: &mut State) -> bool {
         let (text, numbers) = (std::mem::take(&mut self.text), self.numbers.take());
         if self.look().is_err() {
@@ -73,19 +74,19 @@ impl Remounts {
     }
 }
 
-/// What has been mounted and unmounted.
+/// The difference between two mount tables.
 #[derive(Debug, PartialEq, Eq)]
 struct Difference {
     came: usize,
     went: usize,
-    /// Where.
+    /// The affected mount points.
     points: Vec<Vec<u8>>,
-    /// A file system is mounted nowhere any more, so that nobody hears what becomes of it.
+    /// Whether a file system lost its last mount, so that its changes no longer raise events.
     ended: bool,
 }
 
 impl Difference {
-    /// `None` if it is not only names that can mean something else.
+    /// Compares two mount tables. Returns `None` if invalidating the mount points' dentries is not enough.
     fn between(before: &[u8], now: &[u8]) -> Option<Self> {
         let by_number = |list| {
             parse(list)
@@ -97,7 +98,7 @@ impl Difference {
         let stayed = now
             .values()
             .filter_map(|mount| Some((mount, before.get(&mount.id)?)));
-        // Who may do what, and what reading changes.
+        // Mount options affect permissions and atime updates.
         if stayed
             .filter(|(mount, known)| mount.is_same(known))
             .any(|(mount, known)| mount.options != known.options)
@@ -124,7 +125,7 @@ impl Difference {
             .collect();
         points.sort();
         points.dedup();
-        // No server is to be waited for.
+        // Resolving a mount point must not block on a remote server.
         let may_hang = |point: &Vec<u8>| now.values().any(|mount| mount.may_hang() && mount.hides(point));
         if points.iter().any(|point| point == b"/" || may_hang(point)) {
             return None;
@@ -138,13 +139,13 @@ impl Difference {
     }
 }
 
-/// Those of some mounts that are not among others.
+/// Returns the mounts in `of` that are not in `than`.
 fn others<'a>(of: &HashMap<u32, Mount<'a>>, than: &HashMap<u32, Mount<'_>>) -> Vec<Mount<'a>> {
     let is_other = |mount: &&Mount<'_>| than.get(&mount.id).is_none_or(|known| !known.is_same(mount));
     of.values().filter(is_other).cloned().collect()
 }
 
-/// Whether all file systems of which nodes keep something are still mounted.
+/// Returns true if every file system with watched inodes is still mounted.
 fn are_mounted(state: &State, list: &[u8]) -> bool {
     let mounts: Vec<_> = parse(list).collect();
     let may_ask = |mount: &&Mount<'_>| {
@@ -164,7 +165,8 @@ fn are_mounted(state: &State, list: &[u8]) -> bool {
     state.records.keys().all(|key| there.contains(&key.file_system))
 }
 
-/// Tells who knows the directory of a mount point that its name means something else. False if that cannot be found out.
+/// Invalidates a mount point's dentry for all watchers of its parent directory. Returns false if the parent
+/// cannot be identified.
 fn tell_of(state: &mut State, point: &[u8]) -> bool {
     let Some(at) = point.iter().rposition(|byte| *byte == b'/') else {
         return false;
@@ -173,7 +175,7 @@ fn tell_of(state: &mut State, point: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = match rustix::fs::openat(CWD, OsStr::from_bytes(parent), flags, Mode::empty()) {
         Ok(directory) => directory,
-        // It is gone, which is told by itself.
+        // The parent is gone, which triggers its own invalidation.
         Err(Errno::NOENT | Errno::NOTDIR) => return true,
         Err(_) => return false,
     };
@@ -225,10 +227,10 @@ mod tests {
             between(&[BOUND], &[MEMORY]),
             difference(1, 1, &["/a/b", "/srv/bound"], false)
         );
-        // A number that is used again.
+        // A reused mount ID.
         let other = MEMORY.replace("25 22 0:7 /", "25 22 0:7 /part");
         assert_eq!(between(&[MEMORY], &[&other]), difference(1, 1, &["/a/b"], false));
-        // Who hears of it when something is mounted there does not matter.
+        // Mount propagation is irrelevant.
         let shared = MEMORY.replace("relatime -", "relatime shared:9 -");
         assert_eq!(between(&[MEMORY], &[&shared]), difference(0, 0, &[], false));
     }
@@ -236,15 +238,15 @@ mod tests {
     #[test]
     fn more_than_names_is_everything() {
         for (before, now) in [
-            // Nothing can be written any more.
+            // Remounted read-only.
             (vec![MEMORY], vec![MEMORY.replace("rw,relatime", "ro,relatime")]),
-            // Each reading of the root's files is to be seen.
+            // A `strictatime` mount of the root file system: every read must update the atime.
             (vec![], vec![BOUND.replace("relatime", "strictatime")]),
             (
                 vec![],
                 vec!["30 22 0:9 / / rw,relatime - tmpfs none rw".to_owned()],
             ),
-            // To get there, a server has to answer.
+            // The path to the mount point crosses a remote file system.
             (
                 vec![],
                 vec![

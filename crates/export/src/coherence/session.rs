@@ -1,4 +1,4 @@
-//! One session's part: what its node may keep, and what it is told.
+//! The per-session interface to cache coherence: watching inodes and delivering invalidations.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,7 +20,7 @@ use super::{
 use crate::files::{PathDescriptor, proc_path};
 
 impl Coherence {
-    /// Takes a session in, whose nodes `ways` leads to.
+    /// Registers a session. `ways` provides access to its inodes.
     pub fn join(self: &Arc<Self>, ways: Weak<dyn Ways>) -> Session {
         let (end, author) = <(Arc<End>, Arc<Author>)>::default();
         let mut state = self.lock();
@@ -49,22 +49,22 @@ impl Coherence {
     }
 }
 
-/// One session's part. Dropped when it is over.
+/// A session's handle to the coherence registry. Dropping it unregisters the session.
 #[derive(Debug)]
 pub struct Session {
     pub(super) coherence: Arc<Coherence>,
     number: u32,
     end: Arc<End>,
     author: Arc<Author>,
-    /// Guests have different credentials.
+    /// Whether the session's guests may have differing credentials.
     mixed: AtomicBool,
 }
 
-/// When a request was begun.
+/// The change log position at which a request started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Begun(u64);
 
-/// While it lives, the session may be making changes.
+/// Guard that marks the session as possibly modifying files.
 #[derive(Debug)]
 pub struct Changing<'a>(&'a Author);
 
@@ -76,19 +76,19 @@ impl Drop for Changing<'_> {
 }
 
 impl Session {
-    /// Before a request is executed.
+    /// Samples the change log position. Call before executing a request.
     pub fn begin(&self) -> Begun {
         Begun(self.end.get())
     }
 
-    /// Before a request is executed that may change something.
+    /// Returns a guard to hold while executing a request that may modify files.
     pub fn changing(&self) -> Changing<'_> {
         self.author.active.fetch_add(1, Ordering::SeqCst);
         Changing(&self.author)
     }
 
-    /// Appends what is to follow the answer to a request at once: all that has changed since it was begun. `hot` is a file
-    /// that others can store into, if the answer has contents of it that the node may keep.
+    /// Appends the invalidations that must directly follow a reply: all changes since the request started. If
+    /// the reply carries cacheable data of a file with external writers, `hot` is that inode.
     pub fn trailer(&self, begun: Begun, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
@@ -97,7 +97,7 @@ impl Session {
         let Some(listener) = state.listeners.get_mut(&self.number) else {
             return;
         };
-        // What has just been told of hot files is no news: they are told of again ahead of the next message.
+        // Skip the hot-file invalidations that were just sent; they are repeated before the next message.
         let until = listener.hot_from;
         let start = payload.len();
         listener.log.between(&listener.end, begun.0, until, payload);
@@ -107,24 +107,24 @@ impl Session {
         }
     }
 
-    /// The attributes of something watched are not what they were: all sessions are told, this one as well.
+    /// Invalidates a watched inode's attributes in all sessions, including this one.
     pub fn tell_attributes(&self, mark: &Mark) {
         let mut state = self.coherence.lock();
         tell(&mut state, &mark.key, None, |node| Change::Attributes { node });
     }
 
-    /// Another number once mounts are not what they were, or everything has been said to have changed.
+    /// Returns a generation number that changes on each mount change or full invalidation.
     pub fn resets(&self) -> u64 {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// For [`holds_since`](Mark::holds_since): before something is looked at.
+    /// Returns a stamp for [`holds_since`](Mark::holds_since). Call before reading an inode's state.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
 
-    /// Watches what `node` is, by an `O_PATH` descriptor of it; what is looked at from now on is told when it changes. `None` if it
-    /// cannot be watched.
+    /// Starts watching inode `node` through its `O_PATH` descriptor, so that state read afterwards is
+    /// invalidated when it changes. Returns `None` if the inode cannot be watched.
     pub fn watch(&self, node: u64, kind: u32, on: FileSystem, file: BorrowedFd<'_>) -> Option<Arc<Mark>> {
         let mask = match kind {
             libc::S_IFDIR => DIRECTORY_MASK,
@@ -177,7 +177,7 @@ impl Session {
         Some(Arc::clone(&record.mark))
     }
 
-    /// The node keeps nothing of it any more.
+    /// Stops watching an inode that the node no longer caches.
     pub fn unwatch(&self, node: u64, mark: &Mark, file: Option<BorrowedFd<'_>>) {
         let mut state = self.coherence.lock();
         if let Some(listener) = state.listeners.get_mut(&self.number) {
@@ -191,7 +191,8 @@ impl Session {
         self.coherence.remove_watcher(&mut state, watcher, mark, file);
     }
 
-    /// Says from now on when a watched directory, to which `directory` leads, becomes one that nobody may write to. False if it is that already.
+    /// Lets the node cache that a watched directory is writable, and invalidates that when the directory
+    /// becomes immutable. Returns false if it already is.
     pub fn vouch(&self, node: u64, directory: Arc<PathDescriptor>) -> bool {
         let mut state = self.coherence.lock();
         let Some(listener) = state.listeners.get_mut(&self.number) else {
@@ -203,8 +204,8 @@ impl Session {
         listener.writable_directories.has(node)
     }
 
-    /// Finds out who may store into a watched file, if that is not known; by an `O_PATH` descriptor. Makes what is known
-    /// from then on hold until an event says otherwise.
+    /// Probes a watched file for writers through an `O_PATH` descriptor, unless the result is already known.
+    /// The result is cached until an event invalidates it.
     pub fn settle_writers(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         match mark.rests() {
             true => mark.writers(),
@@ -223,12 +224,14 @@ impl Session {
         mark.writers()
     }
 
-    /// The same, by a descriptor that is open for reading only. Nobody notices it.
+    /// Probes a watched file for writers through a read-only descriptor, which raises no event. Uses the
+    /// cached result if there is one.
     pub fn settle_reader(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         self.settle(mark, || self.coherence.writers_beside(file))
     }
 
-    /// The same, by a descriptor through which the session's guests write: if that is the only one, nobody else does.
+    /// Probes a watched file for external writers through the descriptor that the session's guests write to.
+    /// There are none if that is the file's only open descriptor.
     pub fn settle_own_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -246,7 +249,8 @@ impl Session {
         mark.set_writers(writers, doubts);
     }
 
-    /// Whether all guests may use any name that one of them has found in a watched directory, by an `O_PATH` descriptor.
+    /// Returns true if a lookup by one guest in a watched directory is valid for all guests. `directory` is
+    /// an `O_PATH` descriptor.
     pub fn settle_search(&self, mark: &Mark, directory: BorrowedFd<'_>) -> bool {
         if mark.folds {
             return false;
@@ -263,7 +267,7 @@ impl Session {
         mark.search() == Search::All
     }
 
-    /// Guests have, or may have from now on, different credentials.
+    /// Records that guests may have differing credentials from now on.
     pub fn mix(&self) {
         if self.coherence.root && !self.mixed.swap(true, Ordering::SeqCst) {
             let mut state = self.coherence.lock();
@@ -273,7 +277,7 @@ impl Session {
         }
     }
 
-    /// Executes what may fail because somebody holds a lease, while none is held for a moment here.
+    /// Runs `work` with lease probes excluded, for operations that a lease could cause to fail.
     pub fn without_probes<T>(&self, work: impl FnOnce() -> T) -> T {
         let _alone = self
             .coherence
@@ -283,14 +287,15 @@ impl Session {
         work()
     }
 
-    /// Has `teller` called, by one thread, when there is something to tell. It must not wait.
+    /// Sets the callback that the notifier thread invokes when invalidations are pending. The callback must
+    /// not block.
     pub fn set_teller(&self, teller: impl Fn() + Send + Sync + 'static) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
             listener.teller = Some(Arc::new(teller));
         }
     }
 
-    /// What the link is to ask before each frame.
+    /// Returns the hook from which the link collects invalidations before each frame.
     pub fn piggyback(&self) -> Arc<dyn Piggyback> {
         Arc::new(Messenger {
             coherence: Arc::clone(&self.coherence),
@@ -307,7 +312,7 @@ impl Drop for Session {
             self.coherence.reset(&mut state);
             return;
         }
-        // Marks that nobody watches stay until there are too many; nothing comes of their events.
+        // Unused kernel marks remain until the mark limit is reached; their events are ignored.
         let mut gone = 0;
         state.records.retain(|_, record| {
             record.watchers.retain(|watcher| watcher.session != self.number);
@@ -322,7 +327,7 @@ impl Drop for Session {
     }
 }
 
-/// Tells a session what has changed.
+/// Supplies a session's pending invalidations to its link.
 #[derive(Debug)]
 struct Messenger {
     coherence: Arc<Coherence>,
@@ -337,8 +342,8 @@ impl Piggyback for Messenger {
             return;
         };
         listener.hot_from = listener.end.get();
-        // More contents of the same file take nothing back, or a mapping of which several parts are asked for would never get them; those
-        // of other files do not at once.
+        // More data of the same file must not invalidate earlier data, or a mapping that needs several pages
+        // would livelock. Data of other files invalidates only after a delay.
         let is_told = |node: u64, since: Instant| match about {
             Some(about) => node != about && since.elapsed() > TOGETHER,
             None => true,
@@ -357,8 +362,8 @@ impl Piggyback for Messenger {
     }
 }
 
-/// Appends what those files are now of which a payload says from `start` on that they have changed. Where so much has changed that there is no
-/// room, nodes find out by themselves.
+/// Appends the current attributes of the files invalidated in `payload[start..]`. If the payload gets too
+/// large, the rest are omitted and the node fetches them itself.
 fn say_what_is(ways: &Weak<dyn Ways>, payload: &mut Vec<u8>, start: usize) {
     let (Some(ways), Ok(news)) = (ways.upgrade(), invalidation::decode(&payload[start..])) else {
         return;
@@ -378,7 +383,7 @@ fn say_what_is(ways: &Weak<dyn Ways>, payload: &mut Vec<u8>, start: usize) {
             return;
         }
         if let Some(attributes) = ways.now(node) {
-            // There is room.
+            // Cannot fail: the size was checked above.
             let _ = invalidation::append_now(payload, &Now { node, attributes });
         }
     }

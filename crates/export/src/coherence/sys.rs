@@ -1,4 +1,4 @@
-//! fanotify, file handles, leases and numbers of mounts.
+//! System call wrappers for fanotify, file handles, leases and mount IDs.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -8,13 +8,13 @@ use rustix::io::Errno;
 
 type Result<T> = std::result::Result<T, Errno>;
 
-/// Bytes of the largest file handle that Linux has.
+/// Maximum size of a Linux file handle in bytes.
 pub const HANDLE_BYTES_MAX: usize = 128;
 
-/// `AT_HANDLE_FID`: a handle that only has to be told from others, as events have them.
+/// `AT_HANDLE_FID`: requests a handle that only identifies a file, as in fanotify events.
 const AT_HANDLE_FID: libc::c_int = 0x200;
 
-/// `listmount`, which has the same number everywhere.
+/// System call number of `listmount`, the same on all architectures.
 const SYS_LISTMOUNT: libc::c_long = 458;
 
 /// A file handle, as `name_to_handle_at` fills it.
@@ -37,39 +37,39 @@ fn check(result: libc::c_long) -> Result<i32> {
     Ok(result as i32)
 }
 
-/// A group whose events say by handles and names what they are about.
+/// Creates a fanotify group whose events report file handles and names.
 pub fn new_group() -> Result<OwnedFd> {
     let flags =
         libc::FAN_CLASS_NOTIF | libc::FAN_NONBLOCK | libc::FAN_CLOEXEC | libc::FAN_REPORT_DFID_NAME_TARGET;
-    // SAFETY: numbers only.
+    // SAFETY: all arguments are integers.
     let group = check(unsafe { libc::fanotify_init(flags, 0) }.into())?;
-    // SAFETY: the call gave a new descriptor, which nothing else owns.
+    // SAFETY: the call returned a new descriptor, which nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(group) })
 }
 
 fn change_mark(group: BorrowedFd<'_>, flags: libc::c_uint, mask: u64, path: &CStr) -> Result<()> {
-    // SAFETY: `path` is a NUL-ended string.
+    // SAFETY: `path` is a NUL-terminated string.
     let result =
         unsafe { libc::fanotify_mark(group.as_raw_fd(), flags, mask, libc::AT_FDCWD, path.as_ptr()) };
     check(result.into()).map(drop)
 }
 
-/// Has events in `mask` on the inode at `path` (following links) come to the group.
+/// Subscribes the group to the events in `mask` on the inode at `path`, following symlinks.
 pub fn add_mark(group: BorrowedFd<'_>, mask: u64, path: &CStr) -> Result<()> {
     change_mark(group, libc::FAN_MARK_ADD, mask, path)
 }
 
-/// The opposite.
+/// Unsubscribes the group from the events in `mask` on the inode at `path`.
 pub fn remove_mark(group: BorrowedFd<'_>, mask: u64, path: &CStr) -> Result<()> {
     change_mark(group, libc::FAN_MARK_REMOVE, mask, path)
 }
 
-/// Takes all marks off.
+/// Removes all of the group's inode marks.
 pub fn remove_all_marks(group: BorrowedFd<'_>) -> Result<()> {
     change_mark(group, libc::FAN_MARK_FLUSH, 0, c"/")
 }
 
-/// The kind and the bytes of a file's handle, by any descriptor of it.
+/// Returns the type and bytes of a file's handle. `file` may be any kind of descriptor.
 pub fn handle(file: BorrowedFd<'_>) -> Result<(i32, Vec<u8>)> {
     let mut raw = RawHandle {
         bytes: HANDLE_BYTES_MAX as u32,
@@ -78,7 +78,8 @@ pub fn handle(file: BorrowedFd<'_>) -> Result<(i32, Vec<u8>)> {
     };
     let mut mount: libc::c_int = 0;
     let mut ask = |flags: libc::c_int| {
-        // SAFETY: the kernel reads an empty string, writes to the handle as many bytes as it is told that there are, and a number.
+        // SAFETY: the kernel reads an empty string, and writes at most `raw.bytes` handle bytes and one
+        // integer to `mount`.
         check(unsafe {
             libc::syscall(
                 libc::SYS_name_to_handle_at,
@@ -91,7 +92,7 @@ pub fn handle(file: BorrowedFd<'_>) -> Result<(i32, Vec<u8>)> {
         })
     };
     match ask(libc::AT_EMPTY_PATH | AT_HANDLE_FID) {
-        // Kernels before 6.5 know one kind only.
+        // Kernels before 6.5 lack `AT_HANDLE_FID`.
         Err(Errno::INVAL) => ask(libc::AT_EMPTY_PATH)?,
         other => other?,
     };
@@ -99,14 +100,14 @@ pub fn handle(file: BorrowedFd<'_>) -> Result<(i32, Vec<u8>)> {
     Ok((raw.kind, bytes.to_vec()))
 }
 
-/// The file system's kind (a magic number) and id, by any descriptor of a file on it.
+/// Returns the magic number and ID of the file system that contains `file`.
 pub fn file_system(file: BorrowedFd<'_>) -> Result<(u32, [u8; 8])> {
     let mut figures = std::mem::MaybeUninit::<libc::statfs>::uninit();
-    // SAFETY: the kernel fills the record.
+    // SAFETY: `figures` is valid for writing one `statfs` struct.
     check(unsafe { libc::fstatfs(file.as_raw_fd(), figures.as_mut_ptr()) }.into())?;
-    // SAFETY: the call succeeded.
+    // SAFETY: the call succeeded, so the struct is initialized.
     let figures = unsafe { figures.assume_init() };
-    // SAFETY: the id is two plain numbers of 32 bits, whose fields are private.
+    // SAFETY: `fsid_t` is two 32-bit integers; its fields are merely private.
     let id = unsafe { std::mem::transmute::<libc::fsid_t, [u8; 8]>(figures.f_fsid) };
     Ok((figures.f_type as u32, id))
 }
@@ -114,7 +115,7 @@ pub fn file_system(file: BorrowedFd<'_>) -> Result<(u32, [u8; 8])> {
 /// `LSMT_ROOT`: all mounts below this process's root directory.
 const ALL_MOUNTS: u64 = u64::MAX;
 
-/// The kernel's `struct mnt_id_req`, in its first form.
+/// The first version of the kernel's `struct mnt_id_req`.
 #[repr(C)]
 struct MountRequest {
     size: u32,
@@ -123,9 +124,10 @@ struct MountRequest {
     after: u64,
 }
 
-/// Numbers of the mounts that this process can reach, but that of its root directory; no other mount has ever had one of them.
+/// Returns the unique, never reused IDs of all mounts reachable by this process, except its root mount.
 ///
 /// # Errors
+///
 /// `ENOSYS` before Linux 6.8.
 pub fn mount_numbers() -> Result<HashSet<u64>> {
     const AT_ONCE: usize = 512;
@@ -138,7 +140,7 @@ pub fn mount_numbers() -> Result<HashSet<u64>> {
     };
     let mut some = [0u64; AT_ONCE];
     loop {
-        // SAFETY: the kernel reads the request and writes at most as many numbers as there is room for.
+        // SAFETY: the kernel reads `request` and writes at most `AT_ONCE` IDs, the length of `some`.
         let count = check(unsafe {
             libc::syscall(SYS_LISTMOUNT, &raw const request, some.as_mut_ptr(), AT_ONCE, 0)
         })?;
@@ -151,15 +153,16 @@ pub fn mount_numbers() -> Result<HashSet<u64>> {
     }
 }
 
-/// Tries to get a lease, and gives it back at once.
+/// Tries to acquire a lease and releases it immediately.
 fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<()> {
-    // SAFETY: numbers only.
+    // SAFETY: all arguments are integers.
     check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) }.into())?;
-    // SAFETY: numbers only.
+    // SAFETY: all arguments are integers.
     check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK) }.into()).map(drop)
 }
 
-/// Whether nobody has the file open for writing but perhaps through this descriptor, which then has to be the only one.
+/// Returns true if the file is not open for writing elsewhere. If `file` is itself `writable`, it must be the
+/// file's only open descriptor.
 pub fn is_unwritten(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
     let kind = if writable { libc::F_WRLCK } else { libc::F_RDLCK };
     match try_lease(file, kind) {
@@ -171,9 +174,10 @@ pub fn is_unwritten(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
 
 extern "C" fn nothing(_: libc::c_int) {}
 
-/// Has the signal that a lease's holder gets mean nothing: leases are held for a moment only.
+/// Installs a no-op handler for the lease-break signal, since leases are only held briefly.
 pub fn expect_lease_signals() {
-    // SAFETY: the record is plain numbers; the handler does nothing, and programs that are executed do not inherit it.
+    // SAFETY: all zeros is a valid `sigaction`; the handler does nothing and is not inherited across
+    // `execve`.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = nothing as *const () as usize;

@@ -1,4 +1,4 @@
-//! The registry on real files that other processes change.
+//! Tests of the coherence registry against real files that other processes modify.
 
 use std::ffi::CString;
 use std::fs;
@@ -15,7 +15,7 @@ use super::*;
 use crate::beside;
 use crate::skip::skip;
 
-/// What a test's node knows: ways to its nodes.
+/// A test inode table that maps inode IDs to descriptors.
 #[derive(Default)]
 struct Known(Mutex<HashMap<u64, OwnedFd>>);
 
@@ -39,7 +39,7 @@ impl Ways for Known {
     }
 }
 
-/// A session that watches what it is shown.
+/// Test fixture: a session and a temporary directory.
 struct Home {
     session: Session,
     piggyback: Arc<dyn Piggyback>,
@@ -47,7 +47,7 @@ struct Home {
     directory: PathBuf,
 }
 
-/// A change with its names owned.
+/// An owned version of `Change`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Told {
     Everything,
@@ -96,7 +96,7 @@ impl Home {
         self.directory.join(name)
     }
 
-    /// Watches a file under this number.
+    /// Watches the file `name` as inode ID `node`.
     fn watch(&self, node: u64, name: &str) -> Arc<Mark> {
         let path = CString::new(self.path(name).into_os_string().into_encoded_bytes()).unwrap();
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -113,7 +113,8 @@ impl Home {
         mark
     }
 
-    /// Waits until this is told. Whoever reads a process's `/proc` files while it ends keeps its mappings for a moment.
+    /// Waits for the given invalidation, which can be late: a reader of an exiting process's `/proc` files
+    /// briefly keeps its mappings alive.
     fn await_told(&self, wanted: Told) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while !self.told().contains(&wanted) {
@@ -128,7 +129,7 @@ impl Home {
         list(&news.changes)
     }
 
-    /// Has another process do something in the directory.
+    /// Runs a shell script in the test directory, as another process.
     fn foreign(&self, script: &str) {
         let status = beside::run(
             Command::new("sh")
@@ -174,7 +175,7 @@ fn what_others_do_to_a_file_is_told() {
         );
         assert_eq!(home.told(), [], "{script}");
     }
-    // Through a name in a directory that nobody watches.
+    // Write through a hard link in an unwatched directory.
     home.foreign("echo x > other");
     assert!(home.told().contains(&Told::Contents(2)));
     home.foreign("cat moved > /dev/null");
@@ -213,7 +214,7 @@ fn what_others_do_to_names_is_told() {
             "{script}: {told:?}"
         );
     }
-    // The directory itself is somewhere else now, and has another mode.
+    // The watch follows the directory when it is renamed.
     home.foreign("mv d f; echo > f/late");
     assert!(home.told().contains(&Told::Name(3, "late".to_owned())));
 }
@@ -242,12 +243,12 @@ fn own_changes_are_for_the_others() {
         assert!(told.contains(&expected), "{told:?}");
     }
     assert_eq!(home.told(), []);
-    // By both at once: nobody knows whose it was.
+    // With two sessions modifying files, the author is ambiguous and both are notified.
     let _changing = other.session.changing();
     change(&home);
     assert!(home.told().contains(&Told::Contents(2)));
     assert!(other.told().contains(&Told::Contents(20)));
-    // Nobody's: the agent's own.
+    // A change by the agent outside of any request.
     drop(_changing);
     home.told();
     home.make("file", "x");
@@ -284,7 +285,7 @@ fn a_request_that_was_begun_before_a_change_is_followed_by_it() {
     assert_eq!(trailer(home.session.begin()), []);
 }
 
-/// A process that has a file mapped, and stores into it when it is told.
+/// A child process that maps a file and writes to the mapping on command.
 struct Storer(Child);
 
 impl Storer {
@@ -330,12 +331,12 @@ fn a_file_that_is_mapped_for_writing_does_not_count_as_watched() {
     let mut storer = Storer::of(&home, "file");
     assert!(home.told().contains(&Told::Contents(2)));
     assert_eq!(mark.writers(), Writers::Some);
-    // Contents that are sent now are said to have changed before the next message.
+    // Data sent now is invalidated before the next message.
     let mut payload = Vec::new();
     home.session.trailer(home.session.begin(), Some(2), &mut payload);
     assert_eq!(list(&payload), []);
     storer.store();
-    // But not before more of them.
+    // The exception is a message with more data of the same file.
     let mut news = News::default();
     home.piggyback.piggyback(Some(2), &mut news);
     assert_eq!(list(&news.changes), []);
@@ -346,7 +347,7 @@ fn a_file_that_is_mapped_for_writing_does_not_count_as_watched() {
     assert_eq!(mark.writers(), Writers::Unknown);
     home.watch(2, "file");
     assert_eq!(mark.writers(), Writers::None);
-    // One that is only read stays as it is.
+    // A read-only open causes no invalidation.
     home.foreign("exec 3< file; cat <&3 > /dev/null");
     assert_eq!((home.told(), mark.writers()), (vec![], Writers::None));
 }
@@ -366,7 +367,7 @@ fn contents_of_several_hot_files_can_be_had_together() {
     for node in [2, 3, 2, 3] {
         assert_eq!(send(node), (vec![], vec![]));
     }
-    // Any other message tells of them, and after a while contents do.
+    // Any other message invalidates the hot files immediately; data of another file does so after a delay.
     let mut told = home.told();
     told.sort_by_key(|told| format!("{told:?}"));
     assert_eq!(told, [Told::Contents(2), Told::Contents(3)]);
@@ -427,7 +428,7 @@ fn rights_of_directories_that_are_taken_away_are_told() {
     home.foreign("chmod 751 d");
     assert_eq!(home.told(), [Told::Attributes(3)]);
     assert_eq!(mark.search(), Search::All);
-    // By the agent itself, too: the node does not know what it means for names.
+    // The session's own change is also reported, since the node cannot infer the effect on cached entries.
     let changing = home.session.changing();
     fs::set_permissions(home.path("d"), fs::Permissions::from_mode(0o000)).unwrap();
     drop(changing);
@@ -467,7 +468,7 @@ fn a_removed_file_gives_its_mark_back() {
     assert!(home.told().contains(&Told::Attributes(2)));
     assert!(mark.is_alive());
     home.known.0.lock().unwrap().clear();
-    // Processes that other tests make have what is open here until they close it.
+    // Children forked by other tests briefly hold copies of our descriptors.
     let until = Instant::now() + Duration::from_secs(20);
     while mark.is_alive() && Instant::now() < until {
         home.told();
@@ -529,7 +530,7 @@ fn an_idle_session_is_told_by_a_thread() {
     assert!(list(&payload).contains(&Told::Contents(2)));
 }
 
-/// An inode has one key, whatever leads to it.
+/// An inode has the same key through every mount.
 #[test]
 fn another_mount_of_it_changes_the_same_file() {
     let home = Home::new();
@@ -554,7 +555,7 @@ fn another_mount_of_it_changes_the_same_file() {
     assert!(fs::metadata(home.path("new")).unwrap().ino() > 0);
 }
 
-/// In a namespace of its own, where it may mount.
+/// Runs in its own user and mount namespace so that it can mount.
 #[test]
 fn other_mounts_change_names() {
     const INSIDE: &str = "AFIELD_TEST_MOUNTS";
@@ -585,7 +586,7 @@ fn other_mounts_change_names() {
     home.foreign("umount one two");
     assert_eq!(home.told(), [name("one"), name("two")]);
     assert!(mark.is_alive());
-    // One that takes the other's place, and its number.
+    // A mount that replaces another and reuses its ID.
     home.foreign("mount -t tmpfs x one");
     home.told();
     home.foreign("umount one; mount -t tmpfs x one");
@@ -593,7 +594,7 @@ fn other_mounts_change_names() {
         &home.told()[..],
         [Told::Everything] | [Told::Name(3, _)]
     ));
-    // Files of which something is kept are out of reach.
+    // Unmounting a file system with watched files invalidates everything.
     home.foreign("touch one/inside");
     home.watch(2, "file");
     home.watch(4, "one/inside");

@@ -1,4 +1,4 @@
-//! A file or directory that is watched.
+//! State of a watched file or directory.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -6,56 +6,57 @@ use std::time::{Duration, Instant};
 
 use super::event::Key;
 
-/// How often it is asked in a while who has a file open because somebody unknown has opened it: that may be somebody who only
-/// wanted to know the same.
+/// Maximum number of writer probes per `REST` window caused by opens from unidentified processes, which may
+/// themselves be probes by another agent.
 const ASKED_MAX: u32 = 8;
 
-/// The while, and for how long a file is left alone after that.
+/// Rate-limit window for writer probes. A file that exceeds the limit is not probed for the rest of the
+/// window.
 const REST: Duration = Duration::from_secs(5);
 
-/// What is watched, and what is known of it beyond its being watched.
+/// A watched inode, with its cached writer and search permission state.
 #[derive(Debug)]
 pub struct Mark {
     pub(super) key: Key,
-    /// It is a directory.
+    /// Whether the inode is a directory.
     pub(super) directory: bool,
-    /// One in which a name has several spellings, of which events have one.
+    /// Whether the directory is case-insensitive, so that events report only one spelling of a name.
     pub(super) folds: bool,
-    /// This process may ask who has it open.
+    /// Whether this process may take a lease on the file to probe for writers.
     pub(super) askable: bool,
-    /// How often that was asked since when, because somebody had opened it.
+    /// Rate limiter for probes caused by open events: the count and the start of the window.
     asked: Mutex<(u32, Option<Instant>)>,
-    /// Counts marks: what was looked at after this one was made is told when it changes.
+    /// Sequence number of the mark. The mark covers only state read after its creation.
     number: AtomicU64,
-    /// It is in force.
+    /// Whether the mark is still active.
     alive: AtomicBool,
-    /// A [`Writers`], and how often that has been put in doubt.
+    /// The cached [`Writers`] value; `doubts` is its generation counter.
     writers: AtomicU8,
     doubts: AtomicU64,
-    /// A directory's [`Search`].
+    /// The directory's cached [`Search`] value.
     search: AtomicU8,
     search_doubts: AtomicU64,
 }
 
-/// Whether others may store into a file without anybody being told.
+/// Whether other processes can modify a file through a mapping, which raises no event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writers {
-    /// It has to be found out.
+    /// Not yet determined.
     Unknown,
-    /// Nobody else can write to it without opening it first, which is told.
+    /// No other process can write without first opening the file, which raises an event.
     None,
-    /// Somebody has it open and can write, or might have.
+    /// Another process has, or may have, the file open for writing.
     Some,
 }
 
-/// Who may search a directory.
+/// Which guests have search permission on a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Search {
-    /// It has to be found out.
+    /// Not yet determined.
     Unknown,
-    /// Every guest.
+    /// Every guest may search the directory.
     All,
-    /// Some, perhaps.
+    /// Some guests may lack search permission.
     Some,
 }
 
@@ -76,12 +77,13 @@ impl Mark {
         }
     }
 
-    /// Whether it is in force.
+    /// Returns true if the mark is still active.
     pub fn is_alive(&self) -> bool {
         self.alive.load(Ordering::SeqCst)
     }
 
-    /// Whether what is looked at from the moment `stamp` on is told when it changes.
+    /// Returns true if the mark has been active since `stamp`, so that state read since then is invalidated
+    /// when it changes.
     pub fn holds_since(&self, stamp: u64) -> bool {
         self.is_alive() && self.number.load(Ordering::SeqCst) < stamp
     }
@@ -90,7 +92,7 @@ impl Mark {
         self.alive.store(false, Ordering::SeqCst);
     }
 
-    /// Before it is asked once more: false if that has been too often.
+    /// Counts a writer probe. Returns false if the rate limit is exceeded.
     pub(super) fn may_ask(&self) -> bool {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         if asked.1.is_none_or(|since| since.elapsed() > REST) {
@@ -100,13 +102,13 @@ impl Mark {
         asked.0 <= ASKED_MAX
     }
 
-    /// It was asked too often just now.
+    /// Returns true while writer probes are suspended by the rate limit.
     pub(super) fn rests(&self) -> bool {
         let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         asked.0 > ASKED_MAX && asked.1.is_some_and(|since| since.elapsed() <= REST)
     }
 
-    /// Who may store into it.
+    /// Returns the file's cached writer state.
     pub fn writers(&self) -> Writers {
         match self.writers.load(Ordering::SeqCst) {
             0 => Writers::Unknown,
@@ -115,12 +117,12 @@ impl Mark {
         }
     }
 
-    /// Before finding out who may.
+    /// Returns the generation of the writer state. Sample it before probing.
     pub fn doubts(&self) -> u64 {
         self.doubts.load(Ordering::SeqCst)
     }
 
-    /// What was known of writers does not hold any more. Only for who holds the registry.
+    /// Invalidates the cached writer state. Requires the registry lock.
     pub(super) fn doubt_writers(&self) {
         self.doubts.fetch_add(1, Ordering::SeqCst);
         self.writers.store(0, Ordering::SeqCst);
@@ -132,7 +134,7 @@ impl Mark {
         }
     }
 
-    /// Who may search it.
+    /// Returns the directory's cached search permission.
     pub fn search(&self) -> Search {
         match self.search.load(Ordering::SeqCst) {
             0 => Search::Unknown,
@@ -141,7 +143,7 @@ impl Mark {
         }
     }
 
-    /// Before finding out who may search it.
+    /// Returns the generation of the search permission state. Sample it before checking permissions.
     pub fn search_doubts(&self) -> u64 {
         self.search_doubts.load(Ordering::SeqCst)
     }

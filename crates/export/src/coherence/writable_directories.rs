@@ -1,6 +1,7 @@
-//! Directories that nodes take for writable without asking again.
+//! Directories for which nodes cache write permission.
 //!
-//! All that this depends on makes events, but one thing: a flag that is set by `chattr` (`FS_IMMUTABLE_FL`). So that is looked at before each message.
+//! Everything that affects write permission raises an event, except `FS_IMMUTABLE_FL` (set by `chattr`). That
+//! flag is therefore polled before each message.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -9,15 +10,16 @@ use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
 
 use crate::files::PathDescriptor;
 
-/// Most directories of a session. Each is looked at before each message.
+/// Maximum number of tracked directories per session. Each is polled before every message.
 const DIRECTORIES_MAX: usize = 4;
 
-/// The directories of a session, by the node's numbers of them.
+/// The directories that a session's node caches as writable, by inode ID.
 #[derive(Debug, Default)]
 pub struct WritableDirectories(Vec<(u64, Arc<PathDescriptor>)>);
 
 impl WritableDirectories {
-    /// One more, unless it has the flag. If there are too many now: the one that is none any more.
+    /// Tracks a directory unless it is immutable. Returns the ID of the directory evicted to stay within the
+    /// limit, if any.
     pub fn add(&mut self, node: u64, directory: Arc<PathDescriptor>) -> Option<u64> {
         self.forget(node);
         if is_closed(&*directory) {
@@ -27,24 +29,24 @@ impl WritableDirectories {
         (self.0.len() > DIRECTORIES_MAX).then(|| self.0.remove(0).0)
     }
 
-    /// Whether this is one.
+    /// Returns true if the directory is tracked.
     pub fn has(&self, node: u64) -> bool {
         self.0.iter().any(|(known, _)| *known == node)
     }
 
-    /// It is none any more.
+    /// Stops tracking a directory.
     pub fn forget(&mut self, node: u64) {
         self.0.retain(|(known, _)| *known != node);
     }
 
-    /// Those that have the flag by now, which are none any more.
+    /// Removes and returns the directories that have become immutable.
     pub fn closed(&mut self) -> Vec<u64> {
         let closed = self.0.extract_if(.., |(_, directory)| is_closed(&**directory));
         closed.map(|(node, _)| node).collect()
     }
 }
 
-/// Whether a directory has the flag, or the kernel does not say.
+/// Returns true if a directory is immutable or `statx` fails.
 fn is_closed(directory: impl AsFd) -> bool {
     let stat = rustix::fs::statx(directory, c"", AtFlags::EMPTY_PATH, StatxFlags::empty());
     stat.map_or(true, |stat| {

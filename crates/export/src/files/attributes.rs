@@ -1,4 +1,4 @@
-//! Attributes of files: examining and changing them, permission, and the figures of a file system.
+//! Handlers for reading and changing file attributes, and for file system statistics.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use super::nodes::{Node, device_of};
 use super::validity::{Standing, seconds};
 use super::{FileService, Outcome, Result, proc_path, sys};
 
-/// `statx` flags that a request may pass on: how fresh the answer has to be.
+/// The `statx` flags that a request may pass through: the `AT_STATX_*` synchronization mode.
 const STATX_SYNC_FLAGS: u32 = 0x6000;
 
 /// `STATX_*` bits that a reply can carry.
 const STATX_MASK: u32 = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME).bits();
 
-/// `STATX_ATTR_AUTOMOUNT` and `STATX_ATTR_MOUNT_ROOT`, which say something about home's mounts.
+/// `STATX_ATTR_AUTOMOUNT` and `STATX_ATTR_MOUNT_ROOT`, which describe home's mounts and are masked out.
 const STATX_MOUNT_ATTRIBUTES: u64 = 0x3000;
 
-/// Attributes in the form of FUSE; `inode` is the number under the mount.
+/// Converts `statx` output to FUSE attributes. `inode` is the inode number shown to guests.
 pub(super) fn attributes(stat: &Statx, inode: u64) -> Attributes {
     Attributes {
         inode,
@@ -68,8 +68,8 @@ pub fn file_system_of(file: impl std::os::fd::AsFd) -> rustix::io::Result<FileSy
 }
 
 impl FileService {
-    /// The inode number under the mount. Devices keep home's: what a descriptor of one shows (a terminal's, say) has to be
-    /// what its path shows.
+    /// Returns the inode number shown to guests. Devices keep home's number, so that `fstat` on a device
+    /// (such as a terminal) matches `stat` on its path.
     fn shown_inode(&self, stat: &Statx) -> u64 {
         match u32::from(stat.stx_mode) & libc::S_IFMT {
             libc::S_IFCHR | libc::S_IFBLK => stat.stx_ino,
@@ -77,7 +77,7 @@ impl FileService {
         }
     }
 
-    /// Attributes in the form of FUSE.
+    /// Converts `statx` output to FUSE attributes.
     pub(super) fn attributes(&self, stat: &Statx) -> Attributes {
         Attributes {
             flags: match self.is_settled(stat) {
@@ -88,13 +88,13 @@ impl FileService {
         }
     }
 
-    /// Whether no reading changes attributes, as long as mounts are what they are.
+    /// Returns true if reading the file will not update its atime under the current mount options.
     fn is_settled(&self, stat: &Statx) -> bool {
         let session = self.coherence();
         session.is_some_and(|session| self.mounts.is_settled(stat, session.resets()))
     }
 
-    /// The same of a node as it is now.
+    /// Stats an inode and returns true if reading it will not update its atime.
     pub(super) fn is_settled_by_reading(&self, node: &Arc<Node>) -> bool {
         let stat = self.nodes.stat(node, &self.credentials);
         stat.is_ok_and(|stat| self.is_settled(&stat))
@@ -109,7 +109,7 @@ impl FileService {
         });
     }
 
-    /// `stat` of the request's node, or of an open file of it.
+    /// Stats an inode, through the open file `handle` if one is given.
     fn stat_for(&self, node: u64, handle: Option<u64>) -> Result<Statx> {
         if let Some(handle) = handle {
             return super::nodes::stat_descriptor(self.open_any(handle, node)?.as_fd());
@@ -175,7 +175,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Set-id bits need no care here: the caller's own rights apply, so home's kernel removes them where it should.
+    /// Handles `SETATTR`. It runs with the caller's credentials, so home's kernel clears set-id bits as
+    /// needed.
     pub(super) fn set_attributes(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
         let record: SetAttributesRequest = request.record()?;
         let node = request.header.node;
@@ -191,7 +192,7 @@ impl FileService {
             }
         }
         if has(set_flag::UID) || has(set_flag::GID) {
-            // The number for "leave it" is not one that a request may set.
+            // -1 means "unchanged" to `chown` and is not a valid ID.
             if (has(set_flag::UID) && record.uid == u32::MAX)
                 || (has(set_flag::GID) && record.gid == u32::MAX)
             {
@@ -259,7 +260,7 @@ impl FileService {
         Ok(())
     }
 
-    /// Writes out the file system that a directory or file is on.
+    /// Syncs the file system that contains the request's inode.
     pub(super) fn sync_file_system(&self, request: &Request<'_>) -> Result<()> {
         let descriptor = self.descriptor(request.header.node)?;
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;

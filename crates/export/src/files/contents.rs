@@ -1,16 +1,18 @@
-//! What a node that keeps contents is told of a file as it opens it: the hashes of its pieces, or all that is in it.
+//! Attaches a file's chunk hashes or entire contents to open replies, for nodes with a content cache.
 //!
-//! Only what is watched is told, so that the node hears of it when the file changes. Hashes are remembered, for all sessions, under
-//! what a change of the file changes: its time of change above all. That is enough because
+//! This is done only for watched files, so the node is notified of changes. Hashes are cached across
+//! sessions, keyed by file metadata, chiefly the ctime. That is sufficient because:
 //!
-//! * it is only told while nobody has the file open for writing, so that nobody stores to a mapping of it (the watch sees to that),
-//! * on the file systems where hashes are remembered, the first store to a page through a new mapping sets the time of change,
-//! * they are remembered only if the time of change was long enough ago that a change after it has another time, and if it was the
-//!   same before and after the file was read.
+//! * Hashes are sent only while the file is not open for writing, which rules out mmap stores (the watch
+//!   ensures this).
+//! * On the file systems where hashes are cached, the first store to a page through a new mapping updates the
+//!   ctime.
+//! * Hashes are cached only if the ctime is old enough that any later change gets a different one, and was
+//!   the same before and after reading the file.
 //!
-//! Files of up to 4 MiB are hashed as they are opened, and up to 64 MiB if a program needs them to start; larger ones are hashed by a thread
-//! for the next time; of files over 256 MiB nothing is told. Contents of files on tmpfs are sent each time, because a store through a mapping
-//! does not set the time of change there.
+//! Files up to 4 MiB are hashed during the open, or up to 64 MiB if a program needs them to start. Larger
+//! files are hashed in the background for the next open, and files over 256 MiB are skipped. Contents of
+//! tmpfs files are sent every time, because mmap stores do not update the ctime there.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
@@ -31,31 +33,32 @@ use super::nodes::{Node, device_of, stat_descriptor};
 use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
 
-/// A file of no more than this is hashed while it is opened: it takes a few milliseconds, and once.
+/// Maximum size of a file that is hashed during the open, at a one-time cost of a few milliseconds.
 const AT_ONCE_BYTES_MAX: u64 = 4 << 20;
 
-/// The same for a file that a program will need: it takes some ten milliseconds, and once, where fetching it may take seconds.
+/// Maximum size of a file that is hashed synchronously when a program will need it. Hashing costs tens of
+/// milliseconds once, whereas a transfer may take seconds.
 const NEEDED_BYTES_MAX: u64 = 64 << 20;
 
-/// Files that wait to be hashed.
+/// Capacity of the background hashing queue.
 const WAITING_MAX: usize = 64;
 
-/// Most hashes that are remembered: 32 MiB.
+/// Maximum number of cached hashes (32 MiB).
 const HASHES_MAX: usize = 1 << 20;
 
-/// Most files whose hashes are remembered.
+/// Maximum number of files with cached hashes.
 const FILES_MAX: usize = 1 << 18;
 
-/// Hashes that are told with every open; more are told once to a session.
+/// Maximum length of a hash list that is resent on every open. Longer lists are sent once per session.
 const TOLD_AGAIN_MAX: usize = 64;
 
-/// A change so long after another has a later time, whatever the kernel's clock ticks at.
+/// Interval after which a further change is guaranteed a later timestamp, whatever the kernel's tick rate.
 const SETTLED: Duration = Duration::from_millis(50);
 
-/// The files that a node may have as well.
+/// Path prefix of files of which a node may have its own copy.
 const SYSTEM: &[u8] = b"/usr/";
 
-/// What makes contents the same.
+/// Metadata that identifies one version of a file's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Stamp {
     device: u64,
@@ -78,20 +81,20 @@ impl Stamp {
         }
     }
 
-    /// Whether a change from now on would have another time.
+    /// Returns true if any future change would produce a different ctime.
     fn is_settled(&self) -> bool {
         let (seconds, nanoseconds) = self.changed;
         let Ok(seconds) = u64::try_from(seconds) else {
             return false;
         };
         let changed = UNIX_EPOCH + Duration::new(seconds, nanoseconds);
-        // A time to come says nothing.
+        // A ctime in the future guarantees nothing.
         SystemTime::now()
             .duration_since(changed)
             .is_ok_and(|since| since > SETTLED)
     }
 
-    /// A number that other contents of the same file do not have; not 0.
+    /// Returns a non-zero value that distinguishes this version from other versions of the same file.
     fn number(&self) -> u64 {
         let (seconds, nanoseconds) = self.changed;
         ((seconds as u64) << 30 ^ u64::from(nanoseconds) ^ self.size.rotate_left(40)) | 1
@@ -100,14 +103,14 @@ impl Stamp {
 
 type Hashes = Arc<[Hash]>;
 
-/// The hashes of files.
+/// A bounded cache of chunk hashes, by file version.
 #[derive(Debug, Default)]
 struct Table {
     files: HashMap<Stamp, Hashes>,
-    /// Oldest first.
+    /// Eviction order, oldest first.
     order: VecDeque<Stamp>,
     hashes: usize,
-    /// Files that wait to be hashed.
+    /// Files queued for background hashing.
     waiting: HashSet<Stamp>,
 }
 
@@ -127,14 +130,14 @@ impl Table {
     }
 }
 
-/// A file that is to be hashed.
+/// A file queued for background hashing.
 #[derive(Debug)]
 struct Job {
     stamp: Stamp,
     file: OwnedFd,
 }
 
-/// Hashes of home's files, whatever session they are for.
+/// The hash cache and hashing queue, shared by all sessions.
 #[derive(Debug)]
 struct Digests {
     table: Mutex<Table>,
@@ -145,7 +148,7 @@ static DIGESTS: LazyLock<Digests> = LazyLock::new(|| {
     let (jobs, waiting) = sync_channel(WAITING_MAX);
     let thread = std::thread::Builder::new().name("hashes".to_owned());
     let hash = move || {
-        // Whoever reads the file meanwhile goes first.
+        // Give priority to foreground reads of the file.
         afield_link::sys::give_way();
         hash_in_turn(&waiting);
     };
@@ -167,7 +170,7 @@ impl Digests {
         self.table().files.get(stamp).cloned()
     }
 
-    /// Has a large file hashed, for when it is opened again.
+    /// Queues a large file for background hashing, for use on its next open.
     fn want(&self, stamp: Stamp, file: BorrowedFd<'_>) {
         if !self.table().waiting.insert(stamp) {
             return;
@@ -196,7 +199,7 @@ fn hash_in_turn(jobs: &Receiver<Job>) {
     }
 }
 
-/// Hashes of a file that is, before and after, as the stamp says.
+/// Hashes a file. Returns `None` unless it matches `stamp` both before and after.
 fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     let is_same = || stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
     if !stamp.is_settled() || !is_same() {
@@ -216,14 +219,15 @@ fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     is_same().then(|| hashes.into())
 }
 
-/// The file once more, so that reading it does not count as an access: the program has only opened it. Not everybody may do that.
+/// Reopens a file with `O_NOATIME`, since the guest has only opened it, not read it. Returns `None` if that
+/// is not permitted.
 fn quietly(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()).ok()
 }
 
-/// True for file systems where a store through a new mapping sets the time of change (which tmpfs does not), or on which nothing can
-/// be stored. Of what an overlay lies on nothing is known.
+/// Returns true for file systems that are read-only or where a store through a new mapping updates the ctime.
+/// Excludes tmpfs, which does not, and overlayfs, whose underlying file system is unknown.
 fn shows_stores(file: BorrowedFd<'_>) -> bool {
     // ext, XFS, btrfs, F2FS, bcachefs, squashfs, EROFS, ISO
     const KINDS: [u32; 8] = [
@@ -239,11 +243,11 @@ fn shows_stores(file: BorrowedFd<'_>) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|figures| KINDS.contains(&(figures.f_type as u32)))
 }
 
-/// The whole of a small file.
+/// Reads an entire small file.
 fn whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
     let quiet = quietly(file);
     let file = std::fs::File::from(quiet.map_or_else(|| file.try_clone_to_owned(), Ok)?);
-    // One more shows if it has grown.
+    // Read one extra byte to detect growth.
     let mut data = vec![0; size + 1];
     let mut done = 0;
     while done < data.len() {
@@ -258,7 +262,7 @@ fn whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
     Ok(data)
 }
 
-/// What is said in the end.
+/// The content information to attach to an open reply.
 enum Said {
     Nothing,
     Hashes(Hashes),
@@ -266,7 +270,7 @@ enum Said {
 }
 
 impl FileService {
-    /// Hashes a file that a program will need, if that is worth while and has not been done.
+    /// Hashes a file that a program will need, if that is worthwhile and its hashes are not cached.
     pub(super) fn hash_needed(&self, node: u64) {
         if !self.tells_contents || !self.is_early() {
             return;
@@ -287,7 +291,8 @@ impl FileService {
         }
     }
 
-    /// Appends to the reply to an open what is in the file, if the node is to be told, and may keep it. Not if a guest watches who reads files (`inotify`): it would see this read.
+    /// Appends a file's hashes or contents to an open reply, if the node has a content cache and may cache
+    /// the file. Skipped if a guest watches reads with `inotify`, because it would see this read.
     pub(super) fn tell_contents(
         &self,
         node: &Node,
@@ -310,7 +315,7 @@ impl FileService {
         }
         let stamp = Stamp::of(&stat);
         let said = said(&stamp, file, &node.told);
-        // The link in /proc shows where it is now.
+        // The /proc link gives the file's current path.
         let path = match &said {
             Said::Hashes(_) => rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(file), Vec::new()).ok(),
             _ => None,
@@ -333,7 +338,7 @@ impl FileService {
 fn said(stamp: &Stamp, file: BorrowedFd<'_>, told: &AtomicU64) -> Said {
     let known = DIGESTS.get(stamp);
     if known.is_none() && stamp.size <= WHOLE_BYTES_MAX as u64 {
-        // Nobody has asked for it lately, so no node is likely to have it.
+        // The file has not been requested recently, so no node is likely to have it.
         let Ok(data) = whole(file, stamp.size as usize) else {
             return Said::Nothing;
         };
@@ -378,7 +383,7 @@ mod tests {
     use std::path::PathBuf;
     use std::time::Instant;
 
-    /// A file that goes with the test.
+    /// A temporary file that is deleted on drop.
     struct Temporary(PathBuf);
 
     impl Temporary {
@@ -388,7 +393,8 @@ mod tests {
             Self(path)
         }
 
-        /// Waits until a change has another time. `None` where hashes are not remembered.
+        /// Waits until a further change would get a different ctime. Returns `None` on file systems where
+        /// hashes are not cached.
         fn settled(&self) -> Option<(Stamp, File)> {
             let file = File::open(&self.0).unwrap();
             let stamp = Stamp::of(&stat_descriptor(&file).unwrap());
@@ -419,7 +425,8 @@ mod tests {
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
-        // Just written, it could have been written once more at the same time: its hash was not remembered then.
+        // The hash was not cached above, because the new file could have been rewritten within the same clock
+        // tick.
         let said = say(&stamp, &file, &told);
         assert!(!matches!(said, Said::Nothing));
         for _ in 0..2 {
@@ -453,7 +460,7 @@ mod tests {
         assert_ne!(changed.number(), stamp.number());
         let piece = hash(&[2; PIECE_BYTES]);
         assert!(matches!(say(&changed, &file, &told), Said::Hashes(hashes) if hashes[0] == piece));
-        // What is not as the stamp says is not hashed under it.
+        // A file that no longer matches a stamp is not hashed under that stamp.
         assert!(settled_hashes(&stamp, file.as_fd()).is_none());
     }
 

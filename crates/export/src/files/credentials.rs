@@ -1,7 +1,8 @@
-//! Whose permissions count.
+//! Selects the credentials with which a request is executed.
 //!
-//! A service of an ordinary user acts as that user, whatever the request says. A service of root acts as the caller does: with
-//! its file-system ids, its supplementary groups and its deputy's capabilities, on the serving thread only and for one request.
+//! An unprivileged service always acts as its own user. A service running as root impersonates the caller,
+//! using the caller's file-system IDs, supplementary groups and deputy's capabilities. This applies only to
+//! the serving thread and for one request.
 
 use std::cell::{Cell, RefCell};
 
@@ -10,13 +11,13 @@ use rustix::io::Errno;
 use super::rights::{Rights, Unusual};
 use super::{Result, sys};
 
-/// An id that the kernel puts in requests that it makes for itself.
+/// The uid and gid in requests that the kernel issues on its own behalf.
 const NOBODY: u32 = u32::MAX;
 
-/// Capability that a thread needs to get its groups back (`CAP_SETGID`, and `CAP_SETUID` beside it).
+/// `CAP_SETGID` and `CAP_SETUID`, which a thread retains so that it can restore its groups and IDs.
 const CAPABILITIES_KEPT: u64 = 1 << 6 | 1 << 7;
 
-/// What the process may do by itself.
+/// The file service's own credentials.
 #[derive(Debug)]
 pub struct Credentials {
     uid: u32,
@@ -37,14 +38,14 @@ struct Identity {
 }
 
 thread_local! {
-    /// As whom this thread acts, if not as the service.
+    /// The caller that this thread is impersonating, if any.
     static ASSUMED: RefCell<Option<Identity>> = const { RefCell::new(None) };
-    /// This thread's umask, once it has one of its own.
+    /// This thread's umask, once the thread has unshared it.
     static UMASK: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
 impl Credentials {
-    /// Those of the calling thread, which must be the service's own.
+    /// Captures the credentials of the calling thread, which must not be impersonating a caller.
     pub fn of_this_thread() -> Result<Self> {
         Ok(Self {
             uid: rustix::process::geteuid().as_raw(),
@@ -63,20 +64,20 @@ impl Credentials {
         (self.uid, self.gid)
     }
 
-    /// A guest may do this from now on.
+    /// Records a guest's current capabilities.
     pub fn note(&self, pid: u32, rights: &Rights) {
         if self.uid == 0 {
             self.unusual.note(pid, rights, self.capabilities.effective());
         }
     }
 
-    /// Guests whose capabilities do not follow from their user.
+    /// Returns the guests whose capabilities differ from the default for their uid.
     pub fn unusual(&self) -> &Unusual {
         &self.unusual
     }
 
-    /// Lets this thread act as the caller until the guard is dropped. `None` if it may do what the service may, or the
-    /// service cannot be anybody else.
+    /// Impersonates the caller on this thread until the guard is dropped. Returns `None` if the caller has
+    /// the service's credentials or the service is unprivileged.
     pub fn assume(&self, uid: u32, gid: u32, pid: u32) -> Result<Option<Assumed<'_>>> {
         let noted = self.unusual.of(pid);
         let is_own = (uid, gid) == (self.uid, self.gid) && noted.is_none();
@@ -99,8 +100,8 @@ impl Credentials {
         Ok(Some(Assumed { own: self }))
     }
 
-    /// Runs `work` as the service itself, even within [`assume`](Self::assume): for finding again what the caller
-    /// had found before.
+    /// Runs `work` with the service's own credentials, even within [`assume`](Self::assume). Used to reopen
+    /// inodes that the caller has already looked up.
     pub fn as_service<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let Some(identity) = ASSUMED.take() else {
             return work();
@@ -132,18 +133,18 @@ impl Credentials {
             sys::set_file_user(self.uid)?;
             sys::set_file_group(self.gid)?;
             sys::set_thread_groups(&self.groups)?;
-            // Changing the user id has its own rules for capabilities.
+            // Changing the fsuid also changes capabilities, so set them again.
             sys::set_thread_capabilities(&self.capabilities)
         };
         if let Err(errno) = change() {
-            // Going on with somebody else's rights would be wrong for every later request on this thread.
+            // Continuing would run every later request on this thread with the wrong credentials.
             tracing::error!("the file service cannot return to its own identity: {errno}");
             std::process::abort();
         }
     }
 }
 
-/// While it lives, the thread acts as a caller.
+/// Guard that impersonates a caller on this thread until dropped.
 #[derive(Debug)]
 pub struct Assumed<'a> {
     own: &'a Credentials,
@@ -157,7 +158,8 @@ impl Drop for Assumed<'_> {
     }
 }
 
-/// Supplementary groups of a process, from its deputy; none if that is gone or somebody else.
+/// Returns a guest's supplementary groups, read from its deputy. Empty if the deputy has exited or has a
+/// different fsuid.
 fn groups_of(pid: u32, uid: u32) -> Vec<u32> {
     if pid == 0 {
         return Vec::new();
@@ -180,13 +182,13 @@ fn groups_of(pid: u32, uid: u32) -> Vec<u32> {
     }
 }
 
-/// Sets the umask that this thread's next creating call uses. The kernel applies it, since only the kernel knows whether
-/// a default access control list takes its place. Gives the mode to pass on.
+/// Sets the umask for this thread's next file creation and returns the mode to pass. The kernel must apply
+/// the umask, since only it knows whether a default ACL overrides it.
 pub fn apply_umask(mode: u32, umask: u32) -> u32 {
     let umask = umask & 0o777;
     let current = UMASK.get();
     if current.is_none() && sys::unshare_file_context().is_err() {
-        // Not even in the strictest sandbox is this refused as a rule; without it default lists are not honoured.
+        // Even strict sandboxes normally allow this `unshare`. The fallback does not honor default ACLs.
         return mode & !umask;
     }
     if current != Some(umask) {

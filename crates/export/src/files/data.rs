@@ -1,4 +1,4 @@
-//! What is in files: reading, writing, space, and control.
+//! Handlers for file data: reading, writing, allocation and `ioctl`.
 
 use std::os::fd::AsFd;
 
@@ -51,14 +51,15 @@ impl FileService {
         Ok(())
     }
 
-    /// Gives a file to a node on this machine, if it may read from it by itself: it is only read from, and the node will be told of changes.
+    /// Passes a file's descriptor to a node on this machine for direct reads, provided that it is read-only
+    /// and changes to it will be reported.
     fn hand_over(&self, handle: u64, file: &OpenFile) -> bool {
         let may = file.cached && !file.writes() && self.stays_quiet(file);
         let fd_channel = self.fd_channel.as_ref().filter(|_| may);
         fd_channel.is_some_and(|fd_channel| fd_channel.give(Given::File(handle), file.as_fd()).is_ok())
     }
 
-    /// A place in the memory that the node shares.
+    /// Returns a writable range of the memory shared with the node.
     fn room(&self, place: u32, length: usize) -> Result<Room<'_>> {
         let room = self
             .area
@@ -67,7 +68,7 @@ impl FileService {
         room.ok_or(Errno::INVAL)
     }
 
-    /// What is to be written: what follows the request, or is in memory that the node shares.
+    /// Returns a write request's data, which is either inline or in memory shared with the node.
     fn written<'a, 'r: 'a>(&'a self, request: &mut Request<'r>, record: &WriteRequest) -> Result<Data<'a>> {
         if record.write_flags & write_flag::SHARED == 0 {
             return request.data(record.size).map(Data::from);
@@ -82,7 +83,7 @@ impl FileService {
         let record: WriteRequest = request.record()?;
         let data = self.written(request, &record)?;
         let file = self.open_file(record.handle, request.header.node)?;
-        // A page of a mapped file changes what there is of the file, and no more, whatever has become of its size.
+        // Writeback of a mapped page must never extend the file, even if it has been truncated.
         let data = match record.write_flags & write_flag::CACHE != 0 {
             true => within(&file, data, record.offset)?,
             false => {
@@ -97,7 +98,7 @@ impl FileService {
             0 => 0,
             _ => write_at(&file, data, record.offset, record.flags)?,
         };
-        // Nobody is there to go on with what is left.
+        // With write-behind, the caller cannot retry a short write.
         while is_behind && count < data.length() {
             count += match write_at(
                 &file,
@@ -115,7 +116,7 @@ impl FileService {
         }
         let is_ample = asks && !is_slow && write_behind::is_ample(&file);
         reply.record(&WriteReply {
-            // What lay beyond the end is done with.
+            // Data discarded beyond the end of the file counts as written.
             size: if count == data.length() {
                 record.size
             } else {
@@ -136,7 +137,7 @@ impl FileService {
     pub(super) fn seek(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: SeekRequest = request.record()?;
         let file = self.open_file(record.handle, request.header.node)?;
-        // The node's kernel has the file's position; the open file's own is not used by anything.
+        // The node's kernel tracks the file position; the position at home is unused.
         let from = match record.whence as i32 {
             libc::SEEK_DATA => SeekFrom::Data(record.offset),
             libc::SEEK_HOLE => SeekFrom::Hole(record.offset),
@@ -232,7 +233,8 @@ impl FileService {
     }
 }
 
-/// Home's kernel would refuse such an offset or length past its cache, which the service itself does not bypass. `both` has the bits of both.
+/// Enforces the `O_DIRECT` alignment that home's kernel would require, since the service itself uses buffered
+/// I/O. `both` is the bitwise OR of offset and length.
 fn check_alignment(file: &OpenFile, flags: u32, both: u64) -> Result<()> {
     if !OFlags::from_bits_retain(flags).contains(OFlags::DIRECT) {
         return Ok(());
@@ -245,15 +247,15 @@ fn check_alignment(file: &OpenFile, flags: u32, both: u64) -> Result<()> {
     }
 }
 
-/// What of the data for this place lies before the end of a file.
+/// Clips `data` so that writing it at `offset` does not extend the file.
 fn within<'a>(file: &OpenFile, data: Data<'a>, offset: u64) -> Result<Data<'a>> {
     let end = stat_descriptor(file)?.stx_size;
     let length = end.saturating_sub(offset).min(data.length() as u64);
     Ok(data.cut(length as usize))
 }
 
-/// Reads until there is no more: the node's kernel takes a short read for the end of the file, so it must be. `read` is given how much is
-/// left, and from where.
+/// Reads until `size` bytes or end of file, because the node's kernel treats a short read as end of file.
+/// `read` receives the remaining length and the offset.
 fn read_all(size: usize, offset: u64, mut read: impl FnMut(usize, u64) -> Result<usize>) -> Result<usize> {
     let mut done = 0;
     while done < size {
@@ -269,8 +271,8 @@ fn read_all(size: usize, offset: u64, mut read: impl FnMut(usize, u64) -> Result
     Ok(done)
 }
 
-/// Writes at an offset or at the end, and through to the disk or not, as the node's open file has it now, which `fcntl` may have
-/// changed since the file was opened, and the call itself may demand.
+/// Writes with the append and sync modes in `flags`. These may differ from the flags at open time, because of
+/// `fcntl` or per-call flags on the node.
 fn write_at(file: &OpenFile, data: Data<'_>, offset: u64, flags: u32) -> Result<usize> {
     let asked = OFlags::from_bits_retain(flags);
     let mut how = match (asked.contains(OFlags::APPEND), file.appends) {

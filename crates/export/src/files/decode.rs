@@ -1,4 +1,4 @@
-//! Reading requests, which may be anything at all, and building replies.
+//! Parsing of untrusted requests, and construction of replies.
 
 use std::ffi::CStr;
 
@@ -8,17 +8,18 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::Result;
 
-/// A request, taken apart from front to back.
+/// A cursor that parses a FUSE request sequentially.
 #[derive(Debug, Clone)]
 pub struct Request<'a> {
-    /// Its checked header.
+    /// The validated request header.
     pub header: RequestHeader,
-    /// What has not been taken yet, without extensions.
+    /// The unparsed rest of the body, excluding extensions.
     body: &'a [u8],
 }
 
 impl<'a> Request<'a> {
-    /// Splits header and body. `Err(None)` if not even the header is there, so that no reply can be addressed.
+    /// Splits a request into header and body. Returns `Err(None)` if the header is incomplete, in which case
+    /// no reply is possible.
     pub fn new(bytes: &'a [u8]) -> std::result::Result<Self, Option<RequestHeader>> {
         let Ok((header, body)) = RequestHeader::read_from_prefix(bytes) else {
             return Err(None);
@@ -36,35 +37,35 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// The next record.
+    /// Reads the next fixed-size record.
     pub fn record<T: FromBytes>(&mut self) -> Result<T> {
         let (record, rest) = T::read_from_prefix(self.body).map_err(|_| Errno::INVAL)?;
         self.body = rest;
         Ok(record)
     }
 
-    /// The next NUL-ended string, which may hold anything.
+    /// Reads the next NUL-terminated string, without validating its contents.
     pub fn text(&mut self) -> Result<&'a CStr> {
         let text = CStr::from_bytes_until_nul(self.body).map_err(|_| Errno::INVAL)?;
         self.body = &self.body[text.to_bytes_with_nul().len()..];
         Ok(text)
     }
 
-    /// The next string as a name in a directory: one component, possibly "." or "..".
+    /// Reads the next string as a single path component, which may be "." or "..".
     pub fn component(&mut self) -> Result<&'a CStr> {
         let name = self.text()?;
         let bytes = name.to_bytes();
         if bytes.is_empty() || bytes.contains(&b'/') {
             return Err(Errno::INVAL);
         }
-        // Shorter names may also be too long for home's file system, which then says so itself.
+        // Home's file system enforces its own limit, which may be lower.
         if bytes.len() > NAME_BYTES_MAX {
             return Err(Errno::NAMETOOLONG);
         }
         Ok(name)
     }
 
-    /// The next string as the name of an entry to make, move or remove: not "." or "..".
+    /// Reads the name of an entry to create, rename or remove. Rejects "." and "..".
     pub fn name(&mut self) -> Result<&'a CStr> {
         let name = self.component()?;
         if matches!(name.to_bytes(), b"." | b"..") {
@@ -73,7 +74,7 @@ impl<'a> Request<'a> {
         Ok(name)
     }
 
-    /// Exactly `size` bytes, which must be all that is left.
+    /// Takes the rest of the body, which must be exactly `size` bytes.
     pub fn data(&mut self, size: u32) -> Result<&'a [u8]> {
         if self.body.len() != size as usize {
             return Err(Errno::INVAL);
@@ -85,16 +86,16 @@ impl<'a> Request<'a> {
 /// A reply under construction at the end of a buffer.
 #[derive(Debug)]
 pub struct Reply<'a> {
-    /// The caller's buffer; what it held before stays.
+    /// The output buffer; its existing contents are preserved.
     buffer: &'a mut Vec<u8>,
-    /// Where this reply starts.
+    /// Offset of this reply in the buffer.
     start: usize,
-    /// Of the request.
+    /// ID of the request being answered.
     unique: u64,
 }
 
 impl<'a> Reply<'a> {
-    /// Reserves the header's place.
+    /// Starts a reply, reserving space for its header.
     pub fn new(buffer: &'a mut Vec<u8>, unique: u64) -> Self {
         let start = buffer.len();
         buffer.extend_from_slice(&[0; size_of::<ReplyHeader>()]);
@@ -115,12 +116,12 @@ impl<'a> Reply<'a> {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Bytes of the body so far.
+    /// Returns the current length of the reply body.
     pub fn body_bytes(&self) -> usize {
         self.buffer.len() - self.start - size_of::<ReplyHeader>()
     }
 
-    /// The body's buffer, to append to.
+    /// Returns the underlying buffer, for appending to the body.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         self.buffer
     }
@@ -140,7 +141,7 @@ impl<'a> Reply<'a> {
         self.buffer[self.start..][..size_of::<ReplyHeader>()].copy_from_slice(header.as_bytes());
     }
 
-    /// Removes what was begun.
+    /// Removes the partial reply from the buffer.
     pub fn cancel(self) {
         self.buffer.truncate(self.start);
     }

@@ -1,4 +1,4 @@
-//! Home's file systems: unique inode numbers under mounts that have several of them, and what kind each is.
+//! Classifies home's file systems, and keeps inode numbers unique when several share one FUSE mount.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -6,17 +6,18 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::coherence::FileSystem;
 
-/// Above this bit of an inode number goes the index of a file system that guests do not tell apart from the one around it.
+/// Bit position at which a file system's index is mixed into inode numbers, if guests see it as part of the
+/// enclosing file system.
 const INDEX_SHIFT: u32 = 48;
 
-/// How the sizes of files on a file system are to be taken.
+/// Whether a file system reports reliable file sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// A real one: sizes are true.
+    /// A regular file system with accurate sizes.
     Real,
-    /// One whose files have contents made up as they are read: sizes mean nothing.
+    /// A pseudo file system that generates contents on read; sizes are meaningless.
     Made,
-    /// Any other: a size of zero may mean nothing.
+    /// An unrecognized file system, where a size of zero may be meaningless.
     Unknown,
 }
 
@@ -24,22 +25,23 @@ pub enum Class {
 struct Device {
     index: u64,
     class: Option<Class>,
-    /// Whether changes on it are told, once that is known.
+    /// Cached result of whether the file system can be watched.
     watchable: Option<Option<FileSystem>>,
 }
 
 /// The file systems seen in a session.
 #[derive(Debug)]
 pub struct Devices {
-    /// Device number of the root's.
+    /// Device number of the root file system.
     first: u64,
-    /// Those that guests tell apart from all others: their inode numbers stay, as the root's do.
+    /// Devices that guests see as separate file systems. Like the root's, their inode numbers are not
+    /// remapped.
     told_apart: RwLock<Vec<u64>>,
     table: RwLock<HashMap<u64, Device>>,
 }
 
 impl Devices {
-    /// `first` is the root's.
+    /// Creates the table. `first` is the device number of the root file system.
     pub fn new(first: u64) -> Self {
         let device = Device {
             index: 0,
@@ -53,12 +55,13 @@ impl Devices {
         }
     }
 
-    /// Guests tell these apart.
+    /// Sets the devices that guests see as separate file systems.
     pub fn tell_apart(&self, devices: Vec<u64>) {
         *self.told_apart.write().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
-    /// Inode numbers of this one stay as well: namespaces have theirs from the same range as files of `/proc`, and are told apart by them.
+    /// Exempts a device from inode number remapping. Used for namespaces, which are identified by inode
+    /// numbers from the same range as `/proc` files.
     pub fn keep_numbers(&self, device: u64) {
         let mut told_apart = self.told_apart.write().unwrap_or_else(PoisonError::into_inner);
         if !told_apart.contains(&device) {
@@ -66,8 +69,8 @@ impl Devices {
         }
     }
 
-    /// The inode number under the mount. Unique as long as home's numbers are below 2^48, which they are on every local
-    /// file system.
+    /// Returns the inode number shown to guests. It is unique as long as home's numbers are below 2^48, which
+    /// holds for every local file system.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
         let told_apart = self.told_apart.read().unwrap_or_else(PoisonError::into_inner);
         if device == self.first || told_apart.contains(&device) {
@@ -77,7 +80,7 @@ impl Devices {
         inode ^ (self.device(device).index << INDEX_SHIFT)
     }
 
-    /// What kind of file system a file, given by any descriptor, is on.
+    /// Classifies the file system that contains `file`.
     pub fn class(&self, device: u64, file: impl AsFd) -> Class {
         if let Some(class) = self.device(device).class {
             return class;
@@ -93,7 +96,7 @@ impl Devices {
         class
     }
 
-    /// What a file, given by any descriptor, is on, if changes there are told.
+    /// Returns the file system that contains `file`, if it can be watched.
     pub fn watchable(&self, device: u64, file: impl AsFd) -> Option<FileSystem> {
         if let Some(known) = self.device(device).watchable {
             return known;
@@ -122,7 +125,7 @@ impl Devices {
     }
 }
 
-/// By the magic numbers of `statfs`.
+/// Classifies a file system by its `statfs` magic number.
 fn classify(kind: u32) -> Class {
     match kind {
         // ext, XFS, btrfs, tmpfs, ramfs, overlay, F2FS, squashfs, EROFS, bcachefs, ZFS, NFS, CIFS, SMB2, Ceph, 9p, JFS,

@@ -1,7 +1,8 @@
-//! Listing directories.
+//! Directory listing.
 //!
-//! Cookies are the home file system's own, so that any of them can be sought to at any time, however large the directory
-//! is. What the kernel gave in one piece and did not fit in a reply is kept for the next request that goes on from there.
+//! Cookies come from home's file system unchanged, so any position can be resumed at any time, however large
+//! the directory. Entries that were read from the kernel but did not fit in a reply are buffered for the next
+//! sequential request.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -19,32 +20,32 @@ use super::validity::Standing;
 use super::{DATA_BYTES_MAX, FileService, Result, sys};
 use crate::coherence::Begun;
 
-/// Bytes of directory records asked of the kernel at once.
+/// Buffer size for one `getdents64` call.
 const RECORDS_BYTES: usize = 32 << 10;
 
-/// Bytes of a `linux_dirent64` before its name.
+/// Offset of the name in a `linux_dirent64`.
 const RECORD_HEAD_BYTES: usize = 19;
 
-/// For how long after a change to it somebody may be at work with a file.
+/// Time after its last change during which a file is assumed to be in active use.
 const AT_WORK_SECONDS: i64 = 2;
 
 /// An open directory.
 #[derive(Debug)]
 pub struct OpenDirectory {
     descriptor: OwnedFd,
-    /// A lock of it has been asked for.
+    /// Whether a lock has been requested on the directory.
     pub locks: AtomicBool,
-    /// Keeps the node reachable.
+    /// Keeps the inode reachable.
     pub node: Pin,
-    /// Its listing may be kept.
+    /// Whether the node may cache the listing.
     pub cached: bool,
-    /// Nobody has asked what is in it: what is being worked with is left alone.
+    /// Whether the listing is a prefetch, in which case recently changed entries get no attributes.
     pub unasked: AtomicBool,
     listing: Mutex<Listing>,
 }
 
 impl OpenDirectory {
-    /// Adopts a directory's descriptor, at its start.
+    /// Takes ownership of a directory descriptor positioned at the start.
     pub fn new(descriptor: OwnedFd, node: Pin, cached: bool) -> Self {
         Self {
             descriptor,
@@ -56,7 +57,7 @@ impl OpenDirectory {
         }
     }
 
-    /// When the kernel was last asked.
+    /// Returns the change log position at which entries were last read from the kernel.
     pub fn filled(&self) -> Option<Begun> {
         self.listing.lock().unwrap_or_else(PoisonError::into_inner).filled
     }
@@ -68,21 +69,21 @@ impl AsFd for OpenDirectory {
     }
 }
 
-/// Where a listing has got to.
+/// Read position and buffered entries of an open directory.
 #[derive(Debug, Default)]
 struct Listing {
-    /// Cookie of the next entry to be given.
+    /// Cookie of the next entry to return.
     position: u64,
-    /// The kernel's records; those before `start` are spent.
+    /// Buffered `getdents64` records; those before `start` have been consumed.
     records: Vec<u8>,
     start: usize,
-    /// The kernel has said that there are no more after these.
+    /// Whether the kernel has reported the end of the directory.
     ended: bool,
-    /// When it was asked for these.
+    /// The change log position at which `records` was read.
     filled: Option<Begun>,
 }
 
-/// A directory record of the kernel.
+/// A parsed `linux_dirent64`.
 #[derive(Debug, Clone, Copy)]
 struct Record<'a> {
     inode: u64,
@@ -90,12 +91,12 @@ struct Record<'a> {
     next: u64,
     kind: u8,
     name: &'a CStr,
-    /// All of the record, padding included.
+    /// Record length, including padding.
     bytes: usize,
 }
 
 impl<'a> Record<'a> {
-    /// Takes the first record of several.
+    /// Parses the first record in `records`.
     fn parse(records: &'a [u8]) -> Option<Self> {
         let (inode, rest) = records.split_first_chunk()?;
         let (next, rest) = rest.split_first_chunk()?;
@@ -114,7 +115,7 @@ impl<'a> Record<'a> {
 }
 
 impl Listing {
-    /// Goes to a cookie. The start is always read anew, which is what `rewinddir` is for.
+    /// Seeks to a cookie. Seeking to the start always rereads the directory, as `rewinddir` requires.
     fn seek(&mut self, directory: BorrowedFd<'_>, position: u64) -> Result<()> {
         if position == self.position && position != 0 {
             return Ok(());
@@ -127,7 +128,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Gets records if none are left. False at the end of the directory.
+    /// Refills the buffer if it is exhausted. Returns false at the end of the directory.
     fn fill(&mut self, directory: BorrowedFd<'_>) -> Result<bool> {
         if self.start < self.records.len() {
             return Ok(true);
@@ -148,7 +149,7 @@ impl Listing {
 }
 
 impl FileService {
-    /// Lists a directory, with or without (`plus`) the node of each entry.
+    /// Handles `READDIR`, or `READDIRPLUS` if `plus` is set.
     pub(super) fn read_directory(
         &self,
         request: &mut Request<'_>,
@@ -177,7 +178,7 @@ impl FileService {
             match listing.fill(directory.as_fd()) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
-                // What has been listed so far counts; the error comes again.
+                // Return the entries read so far; the error will recur on the next request.
                 Err(_) if reply.body_bytes() > 0 => return Ok(()),
                 Err(errno) => return Err(errno),
             }
@@ -185,7 +186,7 @@ impl FileService {
             let name = entry.name.to_bytes();
             let bytes = entry_bytes(head, name.len());
             if reply.body_bytes() + bytes > room {
-                // Nothing at all would be taken for the end.
+                // An empty reply would signal the end of the directory.
                 return if reply.body_bytes() > 0 {
                     Ok(())
                 } else {
@@ -210,8 +211,8 @@ impl FileService {
         }
     }
 
-    /// The node of a listed entry, with a lookup counted. Without one (id zero) for those that the kernel does not count, that
-    /// cannot be examined, or that would have to be mounted first: it looks those up by itself when they are used.
+    /// Looks up a listed entry and increments its lookup count. Returns inode ID zero for "." and "..", mount
+    /// points and entries that cannot be examined; the kernel looks those up on demand.
     fn entry_of(&self, directory: &OpenDirectory, name: &CStr, named: bool) -> EntryReply {
         let nothing = EntryReply::default();
         if matches!(name.to_bytes(), b"." | b"..") || self.is_mount_point(name.to_bytes()) {
@@ -221,8 +222,8 @@ impl FileService {
         let Ok(stat) = stat_name(directory.as_fd(), name) else {
             return nothing;
         };
-        // To find out who can write to a file is to open it, which whoever watches it at home would see: a guest's own question is
-        // reason enough for that, a guess is not.
+        // Probing for writers opens the file, which watchers at home would see. That is acceptable for a
+        // guest's request, but not for a prefetch.
         let unasked = directory.unasked.load(Ordering::Relaxed);
         if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT) || unasked && is_at_work(&stat) {
             return nothing;
@@ -235,7 +236,8 @@ impl FileService {
         self.entry(node.id, &stat, standing, named)
     }
 
-    /// As [`look`](Self::look): a node that is not watched is reached by its name, which must still lead to it.
+    /// Like [`look`](Self::look), but opens the inode by name if it has no descriptor. The name must still
+    /// refer to the same inode.
     fn look_by_name(
         &self,
         directory: &OpenDirectory,
@@ -266,7 +268,7 @@ impl FileService {
     }
 }
 
-/// Whether a file has been changed just now, or says so.
+/// Returns true if a file's ctime is very recent or in the future.
 fn is_at_work(stat: &Statx) -> bool {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let age = i64::try_from(now.as_secs())

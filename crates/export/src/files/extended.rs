@@ -1,5 +1,5 @@
-//! Extended attributes. They are reached through `/proc/thread-self/fd`, which leads to the inode itself and so does for
-//! symbolic links what the calls with an `l` do.
+//! Extended attributes. Files are accessed through `/proc/thread-self/fd`, which resolves to the inode
+//! itself, so symbolic links are treated as by the `l*xattr` calls.
 
 use afield_abi::fuse::{GetExtendedReply, GetExtendedRequest, SetExtendedRequest};
 use rustix::fs::XattrFlags;
@@ -9,7 +9,7 @@ use super::decode::{Reply, Request};
 use super::{EXTENDED_BYTES_MAX, FileService, Result, proc_path};
 
 impl FileService {
-    /// Requests have the long form of the record, to which the session agrees at its start.
+    /// Handles `SETXATTR`. Requests use the extended record layout, which the session negotiates in `INIT`.
     pub(super) fn set_extended(&self, request: &mut Request<'_>) -> Result<()> {
         let record: SetExtendedRequest = request.record()?;
         let name = request.text()?;
@@ -49,7 +49,7 @@ impl FileService {
     }
 }
 
-/// Replies with the size of what there is, which is what a request without room asks for.
+/// Replies with the required buffer size, as requested by a size of zero.
 fn answer_size(reply: &mut Reply<'_>, size: usize) -> Result<()> {
     reply.record(&GetExtendedReply {
         size: size as u32,
@@ -58,7 +58,7 @@ fn answer_size(reply: &mut Reply<'_>, size: usize) -> Result<()> {
     Ok(())
 }
 
-/// Replies with what `read` puts into room of the given size.
+/// Replies with the data that `read` stores in a buffer of `size` bytes.
 fn answer(reply: &mut Reply<'_>, size: u32, read: impl FnOnce(&mut [u8]) -> Result<usize>) -> Result<()> {
     let room = (size as usize).min(EXTENDED_BYTES_MAX);
     let buffer = reply.buffer();

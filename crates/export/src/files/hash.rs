@@ -1,11 +1,11 @@
-//! A hash for keys that are numbers which no peer chooses: much faster than the standard one.
+//! A hasher for integer keys that no peer controls. Much faster than the default hasher.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Makes maps use [`Mix`].
+/// A `BuildHasher` for [`Mix`].
 pub type Mixing = BuildHasherDefault<Mix>;
 
-/// Multiplies numbers together.
+/// A multiplicative hasher.
 #[derive(Debug, Default)]
 pub struct Mix(u64);
 

@@ -1,8 +1,8 @@
-//! What the service expects of the session's agreement with its kernel.
+//! The FUSE `INIT` settings that the file service expects the session to negotiate.
 
 use afield_abi::fuse::init_flag;
 
-/// Without these the service's answers would be wrong.
+/// `INIT` flags required for correctness.
 pub const FLAGS_NEEDED: u64 = init_flag::INIT_EXTENDED
     | init_flag::ATOMIC_O_TRUNC
     | init_flag::BIG_WRITES
@@ -11,22 +11,22 @@ pub const FLAGS_NEEDED: u64 = init_flag::INIT_EXTENDED
     | init_flag::POSIX_LOCKS
     | init_flag::FLOCK_LOCKS
     | init_flag::HAS_IOCTL_DIRECTORY
-    // Cached pages go when a file turns out to have changed.
+    // Drop cached pages when a file is found to have changed.
     | init_flag::AUTO_INVALIDATE_DATA
     | init_flag::MAX_PAGES
     // Home's kernel removes set-id bits by itself.
     | init_flag::HANDLE_KILLPRIV_V2
-    // The long form of a request.
+    // Use the extended `SETXATTR` record.
     | init_flag::SETXATTR_EXTENDED;
 
-/// With these the answers would be wrong: writes that home does not see, or permissions decided by the node. So they would be with targets of links
-/// remembered for good (`CACHE_SYMLINKS`) where these change: in `/proc` and its kin.
+/// `INIT` flags that would break correctness, by hiding writes from home or letting the node decide
+/// permissions. `CACHE_SYMLINKS` would also be wrong where link targets change, as in `/proc`.
 pub const FLAGS_EXCLUDED: u64 = init_flag::WRITEBACK_CACHE
     | init_flag::POSIX_ACL
     | init_flag::EXPLICIT_INVALIDATE_DATA
     | init_flag::SUBMOUNTS;
 
-/// Pages of 4 KiB in one request: [`DATA_BYTES_MAX`](super::DATA_BYTES_MAX).
+/// Maximum number of 4 KiB pages per request; matches [`DATA_BYTES_MAX`](super::DATA_BYTES_MAX).
 pub const PAGES_MAX: u16 = 256;
 
 const _: () = assert!(PAGES_MAX as usize * 4096 == super::DATA_BYTES_MAX);

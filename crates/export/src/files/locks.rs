@@ -1,9 +1,9 @@
-//! Locks on files.
+//! File locks.
 //!
-//! A `flock` lock belongs to an open file, which home has one of per handle, so the service takes it itself; so does a
-//! lock of an open file description, if the session says that it is one. A POSIX record lock belongs to a process: the
-//! caller's deputy takes it, on a copy of the handle's descriptor, and drops it by closing that copy
-//! ([`Outcome::Flush`]).
+//! `flock` locks belong to an open file description. Home has one per handle, so the service takes these
+//! locks itself, as well as locks that the session flags as OFD locks. POSIX record locks belong to a
+//! process: the caller's deputy takes them on a duplicate of the handle's descriptor, and releases them by
+//! closing that duplicate ([`Outcome::Flush`]).
 
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
@@ -19,10 +19,10 @@ use super::{FileService, Outcome, Result, sys};
 
 pub use afield_abi::fuse::LOCK_DESCRIPTION;
 
-/// Bytes of a reply without a body.
+/// Size of a reply without a body.
 const EMPTY_REPLY_BYTES: u32 = size_of::<ReplyHeader>() as u32;
 
-/// What a deputy is to do for a record lock.
+/// A record lock operation for a deputy to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockKind {
     /// `F_GETLK`; the reply is [`get_lock_reply`].
@@ -31,11 +31,11 @@ pub enum LockKind {
     Set,
     /// `F_SETLKW`; the reply is [`status_reply`].
     SetWait,
-    /// A lock is dropped; there is no reply.
+    /// An asynchronous unlock; there is no reply.
     Unlock,
 }
 
-/// A lock that cannot be had at once.
+/// A lock request that must block.
 #[derive(Debug)]
 pub struct LockWait {
     unique: u64,
@@ -50,13 +50,13 @@ enum Waiting {
 }
 
 impl LockWait {
-    /// The request that waits.
+    /// Returns the ID of the blocked request.
     pub fn unique(&self) -> u64 {
         self.unique
     }
 
-    /// Waits for the lock and appends the reply. For a thread of its own; a signal to that thread, handled without
-    /// `SA_RESTART`, ends the wait with `EINTR`.
+    /// Waits for the lock and appends the reply. Run this on a dedicated thread; a signal to that thread,
+    /// handled without `SA_RESTART`, ends the wait with `EINTR`.
     pub fn run(mut self, reply: &mut Vec<u8>) {
         let result = match &mut self.what {
             Waiting::Flock(operation) => rustix::fs::flock(self.open.as_fd(), *operation),
@@ -135,7 +135,7 @@ impl FileService {
             });
         }
         file.locks.store(true, Ordering::Relaxed);
-        // The kernel wants no process here.
+        // OFD lock commands require `l_pid` to be zero.
         lock.l_pid = 0;
         if opcode == Opcode::GetLock {
             sys::description_lock(file.as_fd(), libc::F_OFD_GETLK, &mut lock)?;
@@ -175,7 +175,7 @@ fn flock(request: &Request<'_>, record: &LockRequest, wait: bool, open: Open) ->
     }
 }
 
-/// FUSE's inclusive range as `struct flock` has it.
+/// Converts a FUSE lock, with its inclusive range, to a `struct flock`.
 pub fn to_home(lock: &FileLock) -> Result<libc::flock> {
     if !matches!(lock.kind as i32, libc::F_RDLCK | libc::F_WRLCK | libc::F_UNLCK) {
         return Err(Errno::INVAL);
@@ -196,7 +196,7 @@ pub fn to_home(lock: &FileLock) -> Result<libc::flock> {
     })
 }
 
-/// `struct flock`, of whence `SEEK_SET`, as FUSE has it.
+/// Converts a `struct flock` with whence `SEEK_SET` to a FUSE lock.
 pub fn from_home(lock: &libc::flock) -> FileLock {
     let end = match lock.l_len {
         0 => i64::MAX,
@@ -206,12 +206,12 @@ pub fn from_home(lock: &libc::flock) -> FileLock {
         start: lock.l_start as u64,
         end: end as u64,
         kind: lock.l_type as u32,
-        // A lock of an open file description has -1 here.
+        // The pid is -1 for OFD locks.
         pid: lock.l_pid as u32,
     }
 }
 
-/// The reply to a [`LockKind::Get`]: what `F_GETLK` found, of whence `SEEK_SET`.
+/// Builds the reply to a [`LockKind::Get`] from the `F_GETLK` result, whose whence must be `SEEK_SET`.
 pub fn get_lock_reply(unique: u64, found: &libc::flock) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, unique);
@@ -222,7 +222,7 @@ pub fn get_lock_reply(unique: u64, found: &libc::flock) -> Vec<u8> {
     bytes
 }
 
-/// A reply that is only an errno, or 0 for success.
+/// Builds a reply that carries only an errno, or 0 for success.
 pub fn status_reply(unique: u64, errno: i32) -> [u8; size_of::<ReplyHeader>()] {
     let header = ReplyHeader {
         length: EMPTY_REPLY_BYTES,

@@ -1,27 +1,28 @@
-//! The home's file service: answers the file requests of a node's kernel on home's own tree.
+//! Home's file service, which executes file requests from a node's kernel on home's file tree.
 //!
-//! Requests and replies are FUSE messages ([`afield_abi::fuse`]) that came over the link. The service makes the system
-//! calls they mean, by descriptors and single names, and gives home's own results and errors. It believes nothing it is
-//! sent: every node, handle, length and name is checked, and what a request may do is for home's kernel to permit.
+//! Requests and replies are FUSE messages ([`afield_abi::fuse`]) carried over the link. The service
+//! translates them into system calls on descriptors and single path components, and returns home's results
+//! and errors. All input is untrusted: every inode ID, handle, length and name is validated, and home's
+//! kernel enforces permissions.
 //!
-//! One [`FileService`] serves one session, from as many threads as there are; a thread that serves requests gets a umask and
-//! working directory of its own and should do nothing else.
+//! One [`FileService`] serves one session, from any number of threads. A serving thread gets a private umask
+//! and working directory, and should not be used for anything else.
 //!
-//! What the session agrees on with its kernel at the start (`INIT`): [`FLAGS_NEEDED`](init::FLAGS_NEEDED), and not
+//! In `INIT`, the session must negotiate [`FLAGS_NEEDED`](init::FLAGS_NEEDED) and none of
 //! [`FLAGS_EXCLUDED`](init::FLAGS_EXCLUDED).
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | `decode` | requests taken apart, replies put together |
-//! | `nodes` | inodes that the kernel knows, and descriptors that reach them |
-//! | `devices` | file systems of home under one mount |
-//! | `credentials` | whose rights count |
-//! | `behind` | writes of which the caller has been told before they are executed |
-//! | `validity` | what nodes may keep |
-//! | `contents` | what nodes are told of what is in files |
-//! | [`prefetch`] | what they are told before they ask |
-//! | `reading` | what reading does to times of access |
-//! | `attributes`, `names`, `open`, `data`, `directory`, `extended`, `locks`, `working` | the operations |
+//! | `decode` | request parsing and reply construction |
+//! | `nodes` | inode table and descriptor cache |
+//! | `devices` | several home file systems under one mount |
+//! | `credentials` | impersonation of callers |
+//! | `write_behind` | writes acknowledged before they are executed |
+//! | `validity` | what nodes may cache |
+//! | `contents` | hashes and inline data in open replies |
+//! | [`prefetch`] | replies sent before they are requested |
+//! | `reading` | effect of reads on the atime |
+//! | `attributes`, `names`, `open`, `data`, `directory`, `extended`, `locks`, `working` | request handlers |
 
 mod aliases;
 mod attributes;
@@ -86,120 +87,121 @@ use working::Starts;
 use crate::coherence::{self, Coherence};
 use crate::mounts::Names;
 
-/// Results within the service: errors are what the caller at the node gets to see.
+/// Result type of the service. Errors are returned to the caller on the node.
 type Result<T> = std::result::Result<T, Errno>;
 
-/// Most bytes in one read, write or listing.
+/// Maximum size of one read, write or directory listing.
 pub const DATA_BYTES_MAX: usize = 1 << 20;
 
-/// Most bytes copied by one request, so that a thread comes back in good time; callers go on from there.
+/// Maximum number of bytes copied per request, which bounds how long a thread is busy. Callers continue after
+/// a short copy.
 const COPY_BYTES_MAX: u64 = 128 << 20;
 
-/// Largest value or list of extended attributes that Linux has.
+/// Linux's maximum size of an xattr value or list.
 const EXTENDED_BYTES_MAX: usize = 64 << 10;
 
-/// Longest target of a symbolic link that Linux has.
+/// Linux's maximum length of a symbolic link target.
 const READLINK_BYTES_MAX: usize = 4096;
 
-/// Most descriptors that are kept for nodes, whatever the limits are.
+/// Maximum number of cached inode descriptors, regardless of resource limits.
 const BUDGET_MAX: usize = 64 << 10;
 
-/// Events of `inotify` that tell of reading.
+/// The `inotify` events caused by reading a file.
 const READING: u32 = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
 
-/// What is to be done after a request.
+/// The action that the caller must take after a request has been handled.
 #[derive(Debug)]
 pub enum Outcome {
     /// Send the reply.
     Reply,
     /// There is no reply to this request, and nothing was appended.
     NoReply,
-    /// A POSIX record lock, for the caller's deputy, in whose name it must be; nothing was appended. The deputy keeps
-    /// `descriptor` for (`owner`, `node`) until the [`Flush`](Self::Flush) that drops its locks by closing it, and
-    /// builds the reply with [`get_lock_reply`] or [`status_reply`].
+    /// Forward a POSIX record lock to the caller's deputy, which must own it; no reply was appended. The
+    /// deputy keeps `descriptor` for (`owner`, `node`) until a [`Flush`](Self::Flush) closes it and thereby
+    /// releases the locks. The deputy builds the reply with [`get_lock_reply`] or [`status_reply`].
     RecordLock {
-        /// Of the request.
+        /// ID of the request.
         unique: u64,
         /// Home pid of the caller.
         pid: u32,
-        /// The kernel's number for the caller's descriptor table.
+        /// Lock owner: the kernel's ID for the caller's descriptor table.
         owner: u64,
-        /// The file's node.
+        /// Inode ID of the file.
         node: u64,
         /// The open file on which the call was made.
         descriptor: OwnedFd,
-        /// Which command it is.
+        /// The lock operation.
         kind: LockKind,
-        /// The lock, of whence `SEEK_SET`.
+        /// Range and type of the lock, with whence `SEEK_SET`.
         lock: libc::flock,
     },
-    /// Send the reply after the deputy of `pid` has dropped what record locks it holds for (`owner`, `node`), if any.
+    /// Send the reply after the deputy of `pid` has released any record locks it holds for (`owner`, `node`).
     Flush {
         /// Home pid of the caller.
         pid: u32,
-        /// The kernel's number for the caller's descriptor table.
+        /// Lock owner: the kernel's ID for the caller's descriptor table.
         owner: u64,
-        /// The file's node.
+        /// Inode ID of the file.
         node: u64,
     },
-    /// Send the reply after the deputy of `pid` has been told that this is its working directory now.
+    /// Send the reply after passing the new working directory to the deputy of `pid`.
     Directory {
         /// Home pid of the caller.
         pid: u32,
         /// The directory (`O_PATH`).
         descriptor: OwnedFd,
-        /// To be held while it is somebody's working directory.
+        /// Guard to hold while the directory is a process's working directory.
         occupied: Occupied,
     },
-    /// This is where the job of `pid` begins. There is no reply.
+    /// Record the initial working directory of the job of `pid`. There is no reply.
     Begins {
-        /// Home pid of its first process.
+        /// Home pid of the job's first process.
         pid: u32,
-        /// To be held while it is somebody's working directory.
+        /// Guard to hold while the directory is a process's working directory.
         occupied: Occupied,
     },
-    /// A lock that has to be waited for: [`LockWait::run`] on a thread of its own makes the reply. Nothing was
-    /// appended.
+    /// The lock request must block; no reply was appended. Call [`LockWait::run`] on a dedicated thread to
+    /// produce the reply.
     Wait(LockWait),
 }
 
-/// Serves one session.
+/// The file service for one session.
 #[derive(Debug)]
 pub struct FileService {
     nodes: Arc<Nodes>,
     handles: Handles,
     devices: Arc<Devices>,
-    /// What mount points are called.
+    /// Last path components of home's mount points.
     mount_names: RwLock<Names>,
     mounts: Mounts,
     credentials: Credentials,
     starts: Starts,
     placeholders: cgroup::Placeholders,
     aliases: aliases::Aliases,
-    /// Some guest has changed what it may do, or began with less than others.
+    /// Whether any guest has changed its credentials or started with non-default capabilities.
     rights_differ: AtomicBool,
-    /// Its part in the agent's registry of what nodes keep.
+    /// This session's handle to the agent's coherence registry.
     session: Option<coherence::Session>,
-    /// The node keeps contents.
+    /// Whether the node has a content cache.
     tells_contents: bool,
-    /// Memory that an embedded node shares.
+    /// Memory shared with an embedded node.
     area: Option<Area>,
-    /// By which such a node is handed files.
+    /// Channel for passing file descriptors to an embedded node.
     fd_channel: Option<Arc<FdChannel>>,
     early: Early,
-    /// How often what a guest has made was gone before the node could be told of it.
+    /// Number of entries created by guests that were removed before the reply could be built.
     gone: AtomicU64,
-    /// Events for which guests watch (`IN_*`).
+    /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
 }
 
 impl FileService {
-    /// A service whose root is the directory `root`. Raises the process's soft limits on open files and file size to its hard
-    /// ones. What nodes keep is watched by `coherence`; without it they keep nothing.
+    /// Creates a service that exports the directory `root`. Raises the process's soft limits on open files
+    /// and file size to the hard limits. Without `coherence`, nodes may cache nothing.
     pub fn new(root: &Path, coherence: Option<&Arc<Coherence>>) -> io::Result<Self> {
         let files = raise_limit(Resource::Nofile);
         raise_limit(Resource::Fsize);
-        // The rest is for open files, and for the agent.
+        // Leave the other half of the descriptors for open files and the agent.
         Self::with_budget(root, (files / 2).min(BUDGET_MAX), coherence)
     }
 
@@ -231,7 +233,7 @@ impl FileService {
         })
     }
 
-    /// The same service, for a node that keeps contents, or does not.
+    /// Sets whether the node has a content cache, so that open replies carry hashes or contents.
     pub fn telling_contents(self, tells_contents: bool) -> Self {
         Self {
             tells_contents,
@@ -239,7 +241,7 @@ impl FileService {
         }
     }
 
-    /// The same service, for a node with which it shares memory: contents may be there in place of their messages, and files may be handed over.
+    /// Enables data transfer through shared memory and descriptor passing, for a node on this machine.
     pub fn sharing(self, area: Option<Area>, fd_channel: Option<Arc<FdChannel>>) -> Self {
         Self {
             area,
@@ -248,32 +250,33 @@ impl FileService {
         }
     }
 
-    /// The same service, which answers so much before it is asked, and with `siblings` answers for
-    /// all files of a directory what is asked of some.
+    /// Sets the prefetch budget. With `siblings`, a query made for some files of a directory is prefetched
+    /// for all of them.
     pub fn answering_early(self, generosity: Generosity, siblings: bool) -> Self {
         let early = Early::new(generosity, siblings);
         Self { early, ..self }
     }
 
-    /// The node's guests tell the file systems with these numbers apart from now on, and mount points are called like this.
+    /// Updates the devices that guests see as separate file systems, and the names of home's mount points.
     pub fn hear_of_mounts(&self, told_apart: Vec<u64>, names: &Names) {
         self.devices.tell_apart(told_apart);
         *self.mount_names.write().unwrap_or_else(PoisonError::into_inner) = names.clone();
     }
 
-    /// The inode number that guests see of a file with this one, on the file system with this device number.
+    /// Translates a device and inode number at home to the inode number that guests see.
     pub fn inode_shown(&self, device: u64, inode: u64) -> u64 {
         let [major, minor] = [rustix::fs::major(device), rustix::fs::minor(device)].map(u64::from);
         self.devices.inode(major << 32 | minor, inode)
     }
 
-    /// True if something may be mounted on a name. What nobody has asked for is not looked at there: its server may not answer.
+    /// Returns true if `name` may be a mount point. Such entries are not examined speculatively, because
+    /// their server may not respond.
     pub(super) fn is_mount_point(&self, name: &[u8]) -> bool {
         let mounts = self.mount_names.read().unwrap_or_else(PoisonError::into_inner);
         mounts.contains_key(name)
     }
 
-    /// True if that is a file system whose server is elsewhere.
+    /// Returns true if `name` may be the mount point of a network or FUSE file system.
     pub(super) fn may_hang(&self, name: &[u8]) -> bool {
         let mounts = self.mount_names.read().unwrap_or_else(PoisonError::into_inner);
         mounts.get(name).is_some_and(|may_hang| *may_hang)
@@ -322,7 +325,8 @@ impl FileService {
         }
     }
 
-    /// A guest is going to watch for these events (`inotify`). From now on home reads no files ahead, and closes files in the order in which guests do.
+    /// Records that a guest is about to watch for these `inotify` events. If they include read events, home
+    /// stops prefetching files and closes files in the same order as guests.
     pub fn watch(&self, events: u32) {
         self.watched.fetch_or(events, Ordering::Relaxed);
     }
@@ -332,19 +336,21 @@ impl FileService {
         self.watched.load(Ordering::Relaxed) & events != 0
     }
 
-    /// An `O_PATH` descriptor of a node, for special files that a deputy opens (by its `/proc/self/fd`).
+    /// Returns an `O_PATH` descriptor of an inode, through which a deputy can open a special file (via
+    /// `/proc/self/fd`).
     pub fn path_descriptor(&self, node: u64) -> std::result::Result<OwnedFd, i32> {
         let copy = || rustix::io::fcntl_dupfd_cloexec(&*self.descriptor(node)?, 0);
         copy().map_err(Errno::raw_os_error)
     }
 
-    /// The same without opening anything, if there is one: there is of all that is open.
+    /// Duplicates an inode's cached `O_PATH` descriptor without opening anything. Every open inode has one.
     pub fn way_at_hand(&self, node: u64) -> Option<OwnedFd> {
         let way = self.nodes.get(node).ok()?.resident()?;
         rustix::io::fcntl_dupfd_cloexec(&*way, 0).ok()
     }
 
-    /// An open file with its locks, which from now on are not the service's to drop.
+    /// Duplicates an open file's descriptor and transfers its locks to the caller; the service will no longer
+    /// release them.
     pub fn give_locked(&self, handle: u64, node: u64) -> std::result::Result<OwnedFd, i32> {
         let give = || {
             let file = self.open_file(handle, node)?;
@@ -354,39 +360,39 @@ impl FileService {
         give().map_err(Errno::raw_os_error)
     }
 
-    /// What the node's kernel knows a file as, if it does.
+    /// Returns the FUSE inode ID of `file`, if the node's kernel has looked it up.
     pub fn number_of(&self, file: impl AsFd) -> Option<u64> {
         let status = nodes::stat_descriptor(file).ok()?;
         Some(self.nodes.find(&Identity::of(&status))?.id)
     }
 
-    /// Whether the node's kernel has been told of this node more than once, and has forgotten it less often: it knew it before.
+    /// Returns true if the inode's lookup count exceeds one, meaning that the node's kernel already knew it.
     pub fn is_known_again(&self, node: u64) -> bool {
         self.nodes.get(node).is_ok_and(|node| node.lookups() > 1)
     }
 
-    /// Whether the node may keep nothing of a file, however often it asks, though it keeps what it may.
+    /// Returns true if caching is enabled but this inode can never be cached.
     pub fn is_never_kept(&self, node: u64) -> bool {
         self.session.is_some() && self.nodes.get(node).is_ok_and(|node| node.is_unwatchable())
     }
 
-    /// Closes descriptors that have not been used between the last calls; to be called every few seconds. A session
-    /// that is idle then keeps no file system of home busy and no removed file's blocks.
+    /// Closes descriptors that have not been used recently. Call every few seconds, so that an idle session
+    /// does not keep mounts busy or deleted files allocated.
     pub fn trim(&self) {
         self.nodes.trim();
     }
 
-    /// Closes all open files and directories, and drops the locks on them. For when the node is gone.
+    /// Closes all open files and directories and releases their locks. Call when the node is gone.
     pub fn close_all(&self) {
         self.handles.clear();
     }
 
-    /// Nodes that the node's kernel knows, open files and directories, and descriptors held for nodes.
+    /// Returns the numbers of known inodes, open handles and cached inode descriptors.
     pub fn counts(&self) -> (usize, usize, usize) {
         (self.nodes.count(), self.handles.count(), self.nodes.open_count())
     }
 
-    /// A descriptor that reaches a node.
+    /// Returns an `O_PATH` descriptor for an inode ID.
     fn descriptor(&self, node: u64) -> Result<Arc<PathDescriptor>> {
         self.nodes.descriptor(&self.nodes.get(node)?, &self.credentials)
     }
@@ -448,7 +454,7 @@ impl FileService {
                 return self.lock(request, opcode, reply);
             }
             Opcode::Interrupt | Opcode::NotifyReply | Opcode::Destroy => {}
-            // The session answers the first itself; the others have no meaning here.
+            // The session handles `INIT` itself; the others do not apply here.
             Opcode::Init | Opcode::BlockMap | Opcode::SetupMapping | Opcode::RemoveMapping => {
                 return Err(Errno::NOSYS);
             }
@@ -465,7 +471,7 @@ fn is_silent(opcode: Opcode) -> bool {
     )
 }
 
-/// False for requests on what has been opened or found already, where the kernel asks for no rights.
+/// Returns false for requests on already opened or looked-up files that involve no permission check.
 fn needs_rights(opcode: Opcode) -> bool {
     !matches!(
         opcode,
@@ -487,7 +493,7 @@ fn needs_rights(opcode: Opcode) -> bool {
     )
 }
 
-/// Raises a soft limit to the hard one and gives it.
+/// Raises a soft limit to the hard limit and returns the resulting value.
 fn raise_limit(resource: Resource) -> usize {
     let limit = getrlimit(resource);
     let raised = Rlimit {
@@ -501,12 +507,12 @@ fn raise_limit(resource: Resource) -> usize {
     current.map_or(usize::MAX, |limit| limit as usize)
 }
 
-/// The path under `/proc/thread-self/fd` of a descriptor, which leads to its inode itself.
+/// A descriptor's `/proc/thread-self/fd` path, which resolves directly to its inode.
 pub(crate) struct ProcPath([u8; Self::BYTES]);
 
 impl ProcPath {
     const PREFIX: &[u8] = b"/proc/thread-self/fd/";
-    /// The prefix, the ten digits of the largest descriptor, and a NUL.
+    /// Buffer size: the prefix, up to ten digits and a NUL.
     const BYTES: usize = Self::PREFIX.len() + 11;
 }
 
@@ -527,7 +533,7 @@ impl Deref for ProcPath {
     type Target = CStr;
 
     fn deref(&self) -> &CStr {
-        // Its last byte is never written to, so there is always a NUL.
+        // The buffer's last byte is never written, so there is always a NUL.
         CStr::from_bytes_until_nul(&self.0).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! Names: finding, making, moving and removing entries of directories.
+//! Handlers that look up, create, rename and remove directory entries.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,7 +19,7 @@ use super::validity::{Standing, seconds};
 use super::{FileService, READLINK_BYTES_MAX, Result, proc_path};
 
 impl FileService {
-    /// Finds a name in a directory, counting a lookup.
+    /// Looks up a name in a directory and increments the inode's lookup count.
     pub(super) fn find(
         &self,
         parent: u64,
@@ -40,13 +40,15 @@ impl FileService {
             stat => stat?,
         };
         if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT) {
-            // What is to be seen is what gets mounted there. If that fails, the mount point itself is shown.
+            // Trigger the automount and report the mounted root. If that fails, report the mount point
+            // itself.
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             if rustix::fs::openat(&**directory, name, flags, Mode::empty()).is_ok() {
                 stat = stat_name(&**directory, name)?;
             }
         }
-        // One known already is found with this single call; others get the descriptor by which they stay what they are.
+        // An inode with a cached descriptor needs only the `statx` above. Others are opened to pin their
+        // identity.
         let identity = Identity::of(&stat);
         self.nodes.supersede(&identity);
         if let Some(node) = self.nodes.enter_resident(&identity, (parent, name)) {
@@ -59,7 +61,7 @@ impl FileService {
         self.found(node, Some(descriptor), stat, stamp)
     }
 
-    /// A node whose lookup has been counted, with what holds of it.
+    /// Completes a lookup by determining what the node may cache. Undoes the lookup count increment on error.
     fn found(
         &self,
         node: Arc<Node>,
@@ -79,11 +81,11 @@ impl FileService {
         }
     }
 
-    /// A found or made entry in the form of FUSE. `named`: that the name leads there holds until home says otherwise.
+    /// Builds a FUSE entry reply. If `named` is set, the dentry may be cached until home invalidates it.
     pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Standing, named: bool) -> EntryReply {
         EntryReply {
             node,
-            // Ids are never used again, so that generations need not differ.
+            // Inode IDs are never reused, so the generation can be constant.
             generation: 0,
             entry_valid: seconds(named && is_kept(stat)),
             attributes_valid: seconds(standing.attributes),
@@ -101,7 +103,7 @@ impl FileService {
             let descriptor = self.nodes.descriptor(&node, &self.credentials)?;
             let stat = stat_descriptor(&*descriptor)?;
             self.nodes.enter_again(&node);
-            // Nobody else is shown it.
+            // Not cacheable: only the starting job may see this entry.
             reply.record(&self.entry(node.id, &stat, Standing::default(), false));
             return Ok(());
         }
@@ -122,7 +124,7 @@ impl FileService {
             }
             _ => match self.find(parent.id, &directory, name) {
                 Err(Errno::NOENT) if named => {
-                    // There is nothing, until home says otherwise.
+                    // A negative entry, valid until home invalidates it.
                     reply.record(&EntryReply {
                         entry_valid: seconds(true),
                         ..EntryReply::default()
@@ -135,14 +137,14 @@ impl FileService {
         };
         reply.record(&self.entry(node.id, &stat, standing, named));
         if request.header.pid == 0 {
-            // Nobody's: the node's world is made, for which all file systems are looked at.
+            // Not a guest: sandbox setup looks up every file system, and must not keep them busy.
             self.nodes.let_go(&node);
             self.nodes.let_go(&parent);
         }
         Ok(())
     }
 
-    /// Replies with an entry of this kind (`S_IFMT` bits) that was just made.
+    /// Replies with a newly created entry of type `kind` (`S_IFMT` bits).
     fn made(
         &self,
         parent: u64,
@@ -161,7 +163,8 @@ impl FileService {
             Err(Errno::NOENT) => {}
             Err(errno) => return Err(errno),
         }
-        // Somebody has removed it already. The caller has made it all the same; what the node's kernel gets is one that nothing leads to.
+        // Another process has already removed the entry. The creation still succeeded, so return an
+        // unreachable placeholder inode.
         let mut stat = stat_descriptor(&**directory)?;
         stat.stx_ino = u64::MAX - self.gone.fetch_add(1, Ordering::Relaxed);
         stat.stx_mode = (kind | 0o777) as u16;
@@ -179,7 +182,7 @@ impl FileService {
     pub(super) fn batch_forget(&self, request: &mut Request<'_>) -> Result<()> {
         let record: BatchForgetRequest = request.record()?;
         for _ in 0..record.count {
-            // A count that promises more than there is ends here.
+            // Stops here if `count` exceeds the number of records.
             let one: ForgetOne = request.record()?;
             self.forget_node(one.node, one.lookups);
         }
@@ -231,7 +234,8 @@ impl FileService {
         self.made(parent, &directory, name, libc::S_IFDIR, reply)
     }
 
-    /// Before a name goes: if the node's kernel knows the file, it may still use it afterwards.
+    /// Pins an inode's descriptor before its name is removed, since the node's kernel may still use the
+    /// inode.
     fn keep_reachable(&self, directory: &Arc<PathDescriptor>, name: &CStr) -> Option<Arc<Node>> {
         let stat = stat_name(&**directory, name).ok()?;
         self.nodes.survive_unlink(&Identity::of(&stat), &self.credentials)
@@ -256,7 +260,7 @@ impl FileService {
     pub(super) fn rename2(&self, request: &mut Request<'_>) -> Result<()> {
         let record: Rename2Request = request.record()?;
         let flags = RenameFlags::from_bits_retain(record.flags);
-        // A whiteout would be a device that only a mount of home could mean anything by.
+        // Reject `RENAME_WHITEOUT`, which creates a device that is meaningful only to a mount at home.
         if !(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE).contains(flags) {
             return Err(Errno::INVAL);
         }
@@ -277,7 +281,7 @@ impl FileService {
         if let Some(node) = replaced {
             self.nodes.unlinked(&node);
         }
-        // Nodes are found again by their names, so those must be right from now on.
+        // Inodes are reopened by name, so update their recorded locations.
         self.note_place(new_parent, &new_directory, new);
         if flags.contains(RenameFlags::EXCHANGE) {
             self.note_place(old_parent, &old_directory, old);
@@ -285,7 +289,7 @@ impl FileService {
         Ok(())
     }
 
-    /// Notes what a name stands for after a rename.
+    /// Updates the recorded location of the inode now at `name`, after a rename.
     fn note_place(&self, parent: u64, directory: &Arc<PathDescriptor>, name: &CStr) {
         let stat = stat_name(&**directory, name);
         let node = stat.ok().and_then(|stat| self.nodes.find(&Identity::of(&stat)));
@@ -313,8 +317,9 @@ impl FileService {
     }
 }
 
-/// Whether it is said that a name stays its own: what a FIFO or block device is, is for each call to be found out. Of a character device the
-/// node's kernel is not told, either, but the session remembers where the controlling terminal's is.
+/// Returns true if dentries of this file type are reported as cacheable. FIFOs and block devices must be
+/// looked up on every call. The node's kernel does not cache character devices either, but the session
+/// remembers the controlling terminal's entry.
 fn is_kept(stat: &Statx) -> bool {
     matches!(
         u32::from(stat.stx_mode) & libc::S_IFMT,
@@ -322,8 +327,9 @@ fn is_kept(stat: &Statx) -> bool {
     )
 }
 
-/// A namespace, by the text of a link in `/proc/PID/ns`, like `net:[4026531840]`. Home's kernel follows such a link without that; the node's looks for
-/// the text as a name beside the link.
+/// Opens a namespace by the target text of a `/proc/PID/ns` link, such as `net:[4026531840]`. Home's kernel
+/// follows these magic links directly, but the node's kernel looks up the text as a name in the same
+/// directory.
 fn open_namespace(directory: &Arc<PathDescriptor>, name: &CStr) -> Option<OwnedFd> {
     const NSFS_MAGIC: i64 = 0x6e73_6673;
     let (link, number) = name.to_str().ok()?.strip_suffix(']')?.split_once(":[")?;

@@ -1,10 +1,13 @@
-//! The inodes that a node's kernel knows, and how to reach them.
+//! The table of inodes known to a node's kernel, and their descriptor cache.
 //!
-//! An inode has one [`Node`] however many names lead to it, found by its [`Identity`]. It stays until the kernel forgets all
-//! its lookups; its id is never used again. What reaches it is an `O_PATH` descriptor, so that a file that was looked up can be
-//! opened whatever becomes of its name in between. Descriptors are bounded; those longest unused are closed, and opened again by
-//! directory and name, where the identity must be the same (`ESTALE` if it is not, on which a kernel looks the path up
-//! again). A node that is open, or whose last name the node itself removed, keeps its descriptor.
+//! Each inode has one [`Node`], keyed by its [`Identity`], however many hard links it has. The entry lives
+//! until its lookup count drops to zero, and its ID is never reused. The inode is accessed through an
+//! `O_PATH` descriptor, so a file that was looked up can still be opened after a rename or unlink.
+//!
+//! The number of descriptors is bounded. The least recently used ones are closed and later reopened by parent
+//! directory and name. If the identity no longer matches, the result is `ESTALE`, which makes the kernel
+//! repeat the path lookup. An inode keeps its descriptor while it is open, or if the node itself removed its
+//! last name.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -25,20 +28,19 @@ use super::hash::Mixing;
 use super::open::OpenFile;
 use crate::coherence::{Mark, Ways};
 
-/// Most directories that are opened again on the way to one node.
+/// Maximum number of path components reopened to reach one inode.
 const DEPTH_MAX: usize = 4096;
 
-/// What is asked of `statx` wherever a node's identity matters.
+/// The `statx` fields needed to determine an inode's identity.
 const STATX_WANTED: StatxFlags = StatxFlags::BASIC_STATS
     .union(StatxFlags::BTIME)
     .union(StatxFlags::MNT_ID);
 
-/// What makes an inode the same one. The mount is part of it: what can be done with an inode, and what lies beneath a
-/// directory, differs between mounts of one file system. The time of birth tells apart inodes that used the same number one
-/// after the other.
+/// Uniquely identifies an inode. The mount is included because permitted operations and submounts differ
+/// between mounts of one file system. The birth time distinguishes inodes that reuse a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// The mount's number.
+    /// Mount ID.
     pub mount: u64,
     /// `st_dev`, major number in the high half.
     pub device: u64,
@@ -50,7 +52,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Takes what counts from a `statx`.
+    /// Extracts the identity from `statx` output.
     pub fn of(stat: &Statx) -> Self {
         Self {
             mount: stat.stx_mnt_id,
@@ -63,7 +65,7 @@ impl Identity {
     }
 }
 
-/// The device number as one number.
+/// Packs the major and minor device numbers into one value.
 pub fn device_of(stat: &Statx) -> u64 {
     u64::from(stat.stx_dev_major) << 32 | u64::from(stat.stx_dev_minor)
 }
@@ -79,7 +81,7 @@ pub fn stat_name(directory: impl AsFd, name: &CStr) -> Result<Statx> {
     rustix::fs::statx(directory, name, flags, STATX_WANTED)
 }
 
-/// An `O_PATH` descriptor that counts against the budget.
+/// An `O_PATH` descriptor that counts against the descriptor cache limit.
 #[derive(Debug)]
 pub struct PathDescriptor {
     descriptor: OwnedFd,
@@ -107,29 +109,29 @@ struct Place {
 /// An inode that the node's kernel knows.
 #[derive(Debug)]
 pub struct Node {
-    /// Its number between the two kernels.
+    /// The FUSE inode ID.
     pub id: u64,
-    /// What it is.
+    /// The inode's identity at home.
     pub identity: Identity,
-    /// Where it was last found; `None` if it never had a name that we know.
+    /// The last known parent directory and name, if any.
     place: Mutex<Option<Place>>,
-    /// The way to it, if there is one open.
+    /// The cached `O_PATH` descriptor, if any.
     descriptor: Mutex<Option<Arc<PathDescriptor>>>,
-    /// Lookups that the kernel has not forgotten. Changed only under the lock of its identity's shard.
+    /// The FUSE lookup count. Modified only under the lock of the identity's shard.
     lookups: AtomicU64,
-    /// Open files and directories of it: while there are any, the descriptor stays.
+    /// Number of open files and directories that pin the descriptor against eviction.
     pins: AtomicU32,
-    /// Its last name may be gone, so that it could not be opened again.
+    /// Whether the inode may have no name left, so that it could not be reopened.
     nameless: AtomicBool,
-    /// The table's clock when it was last used.
+    /// The table's logical clock at the last use.
     touched: AtomicU64,
-    /// By which it is watched.
+    /// The fanotify mark that watches this inode.
     mark: Mutex<Option<Arc<Mark>>>,
-    /// Who has opened it last, only to read.
+    /// The most recent read-only open of this inode.
     reader: Mutex<Weak<OpenFile>>,
-    /// It cannot be.
+    /// Whether the inode is known to be unwatchable.
     unwatchable: AtomicBool,
-    /// Which contents the node was told all hashes of; 0: none.
+    /// The content version whose hashes were last sent to the node; 0 if none.
     pub told: AtomicU64,
 }
 
@@ -151,37 +153,37 @@ impl Node {
         }
     }
 
-    /// The directory in which it was last found.
+    /// Returns the ID of the inode's last known parent directory.
     pub fn parent(&self) -> Option<u64> {
         lock(&self.place).as_ref().map(|place| place.parent)
     }
 
-    /// The name that it had there.
+    /// Returns the inode's last known name.
     pub fn name(&self) -> Option<CString> {
         lock(&self.place).as_ref().map(|place| place.name.clone())
     }
 
-    /// The mark by which it is, or was, watched.
+    /// Returns the inode's fanotify mark, which may no longer be active.
     pub fn mark(&self) -> Option<Arc<Mark>> {
         lock(&self.mark).clone()
     }
 
-    /// Somebody has it open, only to read.
+    /// Records a read-only open of this inode.
     pub fn set_reader(&self, reader: &Arc<OpenFile>) {
         *lock(&self.reader) = Arc::downgrade(reader);
     }
 
-    /// It is watched now.
+    /// Records the mark that now watches this inode.
     pub fn set_mark(&self, mark: &Arc<Mark>) {
         *lock(&self.mark) = Some(Arc::clone(mark));
     }
 
-    /// It was found that it cannot be watched.
+    /// Returns true if an attempt to watch this inode has failed.
     pub fn is_unwatchable(&self) -> bool {
         self.unwatchable.load(Ordering::Relaxed)
     }
 
-    /// It cannot be watched.
+    /// Records that this inode cannot be watched.
     pub fn set_unwatchable(&self) {
         self.unwatchable.store(true, Ordering::Relaxed);
     }
@@ -191,23 +193,23 @@ impl Node {
         self.identity.kind == libc::S_IFDIR
     }
 
-    /// How often the kernel was told of it and has not forgotten it.
+    /// Returns the FUSE lookup count.
     pub fn lookups(&self) -> u64 {
         self.lookups.load(Ordering::Relaxed)
     }
 
-    /// Keeps the descriptor until the guard is dropped.
+    /// Prevents eviction of the descriptor until the guard is dropped.
     pub fn pin(self: &Arc<Self>) -> Pin {
         self.pins.fetch_add(1, Ordering::Relaxed);
         Pin(Arc::clone(self))
     }
 
-    /// Whether it, or its listing, is open.
+    /// Returns true if the file or directory is open.
     pub fn is_open(&self) -> bool {
         self.pins.load(Ordering::Relaxed) > 0
     }
 
-    /// The descriptor, if it is open.
+    /// Returns the cached `O_PATH` descriptor, if any.
     pub fn resident(&self) -> Option<Arc<PathDescriptor>> {
         lock(&self.descriptor).clone()
     }
@@ -217,7 +219,7 @@ impl Node {
     }
 }
 
-/// Keeps a node's descriptor open.
+/// Guard that keeps an inode's descriptor open.
 #[derive(Debug)]
 pub struct Pin(pub Arc<Node>);
 
@@ -233,27 +235,28 @@ impl Drop for Pin {
     }
 }
 
-/// Parts that the index is cut into, so that threads rarely meet at a lock.
+/// Number of shards per index, to reduce lock contention.
 const SHARDS: usize = 16;
 
-/// The ids of what is in each directory.
+/// Maps each directory's inode ID to the IDs of its known children.
 type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 
-/// The table of nodes. Its locks are never held across a system call. An identity's shard is locked before an id's.
+/// The inode table. Its locks are never held across a system call. Lock order: identity shard before ID
+/// shard.
 #[derive(Debug)]
 pub struct Nodes {
     by_id: [RwLock<HashMap<u64, Arc<Node>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Node>, Mixing>>; SHARDS],
-    /// The ids of nodes, by the directory in which each was last found. Locked after a node's place.
+    /// Inode IDs by last known parent directory. Locked after an inode's `place`.
     by_directory: [Mutex<Directories>; SHARDS],
     next_id: AtomicU64,
-    /// Descriptors open now.
+    /// Number of open `O_PATH` descriptors.
     open_count: Arc<AtomicUsize>,
-    /// How many may be open.
+    /// Number of open descriptors above which eviction starts.
     budget: usize,
-    /// File systems that nodes are on.
+    /// The file systems that contain the inodes.
     devices: Arc<Devices>,
-    /// Advances with every descriptor opened and every [`trim`](Self::trim).
+    /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
     clock: AtomicU64,
     /// The clock at the last two trims, older first.
     trimmed: Mutex<[u64; 2]>,
@@ -264,7 +267,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Nodes {
-    /// A table that knows the root, and may hold about `budget` descriptors.
+    /// Creates a table that contains only the root and caches about `budget` descriptors.
     pub fn new(root: OwnedFd, identity: Identity, budget: usize, devices: Arc<Devices>) -> Self {
         let nodes = Self {
             by_id: Default::default(),
@@ -291,13 +294,13 @@ impl Nodes {
         lock(&self.by_identity[identity.inode as usize % SHARDS])
     }
 
-    /// The node with this id.
+    /// Returns the inode with this ID.
     pub fn get(&self, id: u64) -> Result<Arc<Node>> {
         let shard = self.ids(id).read().unwrap_or_else(PoisonError::into_inner);
         shard.get(&id).cloned().ok_or(Errno::STALE)
     }
 
-    /// Those that were last found in a directory, at most so many.
+    /// Returns up to `most` known children of a directory.
     pub fn within(&self, directory: u64, most: usize) -> Vec<Arc<Node>> {
         let all = lock(self.ids_in(directory));
         let ids: Vec<u64> = all
@@ -316,7 +319,7 @@ impl Nodes {
         &self.by_directory[directory as usize % SHARDS]
     }
 
-    /// A node is found in another directory from now on.
+    /// Moves an inode to another parent in the directory index.
     fn change_directory(&self, id: u64, before: Option<u64>, now: Option<u64>) {
         if before == now {
             return;
@@ -334,7 +337,8 @@ impl Nodes {
         }
     }
 
-    /// The node with this identity, made if need be, with one more lookup. `place` is where it was found.
+    /// Finds or creates the inode with this identity and increments its lookup count. `place` is its parent
+    /// directory and name.
     pub fn enter(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Node> {
         let mut shard = self.identities(&identity);
         let entry = match shard.entry(identity) {
@@ -362,11 +366,11 @@ impl Nodes {
         node
     }
 
-    /// Counts one more lookup of a node that is known already.
+    /// Increments the lookup count of a known inode.
     pub fn enter_again(&self, node: &Arc<Node>) {
         let mut shard = self.identities(&node.identity);
         let mut ids = self.ids(node.id).write().unwrap_or_else(PoisonError::into_inner);
-        // It may have been forgotten since it was found.
+        // The inode may have been forgotten since the caller obtained it.
         ids.entry(node.id).or_insert_with(|| {
             self.change_directory(node.id, None, node.parent());
             Arc::clone(node)
@@ -375,7 +379,7 @@ impl Nodes {
         node.lookups.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The node with this identity, if there is one.
+    /// Returns the inode with this identity, if known.
     pub fn find(&self, identity: &Identity) -> Option<Arc<Node>> {
         self.identities(identity).get(identity).cloned()
     }
@@ -391,8 +395,8 @@ impl Nodes {
             .collect()
     }
 
-    /// Makes room for a node that has taken over the number of one that is gone: where times of birth are not kept, as on
-    /// the file system of pseudo-terminals, nothing else tells them apart. The former keeps its id.
+    /// Removes a deleted character device from the identity index when a new one reuses its inode number.
+    /// Without birth times, as on devpts, the two have the same identity. The old inode keeps its ID.
     pub fn supersede(&self, identity: &Identity) {
         if (identity.birth_seconds, identity.birth_nanoseconds) != (0, 0) || identity.kind != libc::S_IFCHR {
             return;
@@ -409,7 +413,8 @@ impl Nodes {
         }
     }
 
-    /// Counts a lookup of the node with this identity if it is known and can be reached without opening anything.
+    /// Increments the lookup count of the inode with this identity, if it is known and has a cached
+    /// descriptor.
     pub fn enter_resident(&self, identity: &Identity, place: (u64, &CStr)) -> Option<Arc<Node>> {
         let shard = self.identities(identity);
         let node = Arc::clone(shard.get(identity)?);
@@ -424,7 +429,7 @@ impl Nodes {
         Some(node)
     }
 
-    /// Notes where a node is now.
+    /// Records an inode's current parent directory and name.
     pub fn place(&self, node: &Node, place: Option<(u64, &CStr)>) {
         let Some((parent, name)) = place else { return };
         let mut current = lock(&node.place);
@@ -439,11 +444,11 @@ impl Nodes {
             self.change_directory(node.id, before.map(|place| place.parent), Some(parent));
         }
         drop(current);
-        // It has a name again, or another one.
+        // The inode can be reopened by name again.
         node.nameless.store(false, Ordering::Relaxed);
     }
 
-    /// Takes off lookups; the node goes when none is left, and is given to the caller.
+    /// Decreases an inode's lookup count. At zero, removes the inode and returns it.
     pub fn forget(&self, id: u64, lookups: u64) -> Option<Arc<Node>> {
         let node = self.get(id).ok()?;
         let mut shard = self.identities(&node.identity);
@@ -465,12 +470,13 @@ impl Nodes {
         };
         drop(ids);
         drop(shard);
-        // Closing the last way to a removed file frees its blocks, which may take long.
+        // Drop outside the locks: closing the last descriptor of a deleted file frees its blocks, which can
+        // be slow.
         drop((by_id, by_identity));
         Some(node)
     }
 
-    /// A descriptor that reaches the node, opened again if need be.
+    /// Returns the inode's `O_PATH` descriptor, reopening it if necessary.
     pub fn descriptor(&self, node: &Arc<Node>, credentials: &Credentials) -> Result<Arc<PathDescriptor>> {
         node.touched
             .store(self.clock.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -480,7 +486,7 @@ impl Nodes {
         }
     }
 
-    /// Attributes of a node, by its descriptor if there is one, else by its name.
+    /// Stats an inode through its cached descriptor, or else by name.
     pub fn stat(&self, node: &Arc<Node>, credentials: &Credentials) -> Result<Statx> {
         if let Some(descriptor) = node.resident() {
             return stat_descriptor(&*descriptor);
@@ -496,14 +502,14 @@ impl Nodes {
         if Identity::of(&stat) == node.identity {
             return Ok(stat);
         }
-        // Opened by another thread just before its name went?
+        // Another thread may have opened the inode just before its name was replaced.
         match node.resident() {
             Some(descriptor) => stat_descriptor(&*descriptor),
             None => Err(Errno::STALE),
         }
     }
 
-    /// Gives a node its descriptor, unless it has one, and returns the one it has.
+    /// Caches `descriptor` unless the inode already has one, and returns the cached descriptor.
     pub fn keep(&self, node: &Node, descriptor: OwnedFd) -> Arc<PathDescriptor> {
         self.open_count.fetch_add(1, Ordering::Relaxed);
         let fresh = Arc::new(PathDescriptor {
@@ -522,12 +528,12 @@ impl Nodes {
         kept
     }
 
-    /// Puts a descriptor back that an eviction may have taken in the meantime; for nodes that were just pinned.
+    /// Restores the descriptor of a newly pinned inode, in case a concurrent eviction removed it.
     pub fn restore(&self, node: &Node, descriptor: &Arc<PathDescriptor>) {
         lock(&node.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
     }
 
-    /// Makes sure that a node, if it is known, can be reached after a name of it is gone.
+    /// Ensures that an inode, if known, stays reachable after one of its names is removed.
     pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Node>> {
         let node = self.find(identity)?;
         self.descriptor(&node, credentials).ok()?;
@@ -535,13 +541,14 @@ impl Nodes {
         Some(node)
     }
 
-    /// Says that a name of the node is gone now. Somebody may have looked it up just before.
+    /// Records that a name of the inode was removed. A concurrent lookup may have cleared the flag set before
+    /// the unlink.
     pub fn unlinked(&self, node: &Node) {
         node.nameless.store(true, Ordering::Relaxed);
     }
 
-    /// Closes descriptors that have not been used since the call before the last. To be called every few seconds, so
-    /// that an idle session holds no file system and no removed file.
+    /// Closes descriptors unused since the second-to-last call. Call every few seconds, so that an idle
+    /// session does not pin mounts or deleted files.
     pub fn trim(&self) {
         let mut trimmed = lock(&self.trimmed);
         let limit = trimmed[0];
@@ -552,22 +559,22 @@ impl Nodes {
         }
     }
 
-    /// A node that was only looked at does not keep its file system from being unmounted.
+    /// Closes an unpinned inode's descriptor, so that a mere lookup does not prevent unmounting.
     pub fn let_go(&self, node: &Node) {
         close(node);
     }
 
-    /// True if there is room for descriptors that are kept for good.
+    /// Returns true if the budget allows more long-lived descriptors.
     pub fn has_room(&self) -> bool {
         self.open_count() < self.budget / 2
     }
 
-    /// Descriptors open now.
+    /// Returns the number of open `O_PATH` descriptors.
     pub fn open_count(&self) -> usize {
         self.open_count.load(Ordering::Relaxed)
     }
 
-    /// Nodes that the kernel has not forgotten, the root included.
+    /// Returns the number of inodes in the table, including the root.
     pub fn count(&self) -> usize {
         let shards = self.by_id.iter();
         shards
@@ -575,7 +582,7 @@ impl Nodes {
             .sum()
     }
 
-    /// Nodes whose descriptors may be closed and were last used before `limit`.
+    /// Returns the inodes whose descriptors are evictable and were last used before `limit`.
     fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Node>)> {
         let mut all = Vec::new();
         for shard in &self.by_id {
@@ -589,7 +596,7 @@ impl Nodes {
         all
     }
 
-    /// Closes the quarter of all descriptors that was longest unused, but for `spared`.
+    /// Closes the least recently used quarter of the descriptors, except that of `spared`.
     fn evict(&self, spared: &Node) {
         let mut candidates = self.candidates(u64::MAX);
         candidates.retain(|(_, node)| node.id != spared.id);
@@ -655,7 +662,7 @@ impl Ways for Nodes {
     }
 }
 
-/// Closes a node's descriptor if that is still possible; not under the node's lock.
+/// Closes an inode's descriptor if it is still evictable. The close happens outside the inode's lock.
 fn close(node: &Node) {
     let mut descriptor = lock(&node.descriptor);
     let taken = if node.is_evictable() {
@@ -667,13 +674,13 @@ fn close(node: &Node) {
     drop(taken);
 }
 
-/// An `O_PATH` descriptor of a name, not following a link.
+/// Opens `name` with `O_PATH`, without following a symbolic link.
 pub fn open_path(directory: impl AsFd, name: &CStr) -> Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     rustix::fs::openat(directory, name, flags, Mode::empty())
 }
 
-/// A node that is not at its place any more is stale, not missing: the kernel then looks the path up again.
+/// Maps errors for a moved or deleted inode to `ESTALE`, which makes the kernel repeat the path lookup.
 fn gone_is_stale(errno: Errno) -> Errno {
     match errno {
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP => Errno::STALE,

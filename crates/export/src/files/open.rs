@@ -1,4 +1,4 @@
-//! Open files and directories: handles, and the calls that make and end them.
+//! The handle table, and the handlers that open and release files and directories.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -27,8 +27,8 @@ use super::validity::Standing;
 use super::{FileService, Outcome, Result, proc_path, sys, write_behind};
 use crate::coherence;
 
-/// What of a request's flags home's `open` gets to see. Those that make files are decided by the operation, and those about
-/// links have been dealt with by the node's kernel.
+/// Request flags that are passed to `open` at home. Creation flags follow from the opcode, and the node's
+/// kernel has already handled symlink flags.
 const OPEN_FLAGS: OFlags = OFlags::RWMODE
     .union(OFlags::APPEND)
     .union(OFlags::TRUNC)
@@ -39,33 +39,33 @@ const OPEN_FLAGS: OFlags = OFlags::RWMODE
     .union(OFlags::LARGEFILE)
     .union(OFlags::NOATIME);
 
-/// What of an open file's flags is needed to open it again as it was, if it can only be read.
+/// Flags needed to reopen a suspended read-only handle.
 const RESTING_FLAGS: OFlags = OFlags::NONBLOCK
     .union(OFlags::LARGEFILE)
     .union(OFlags::NOATIME)
     .union(OFlags::DIRECTORY);
 
-/// Added to every open.
+/// Flags added to every open.
 const OPEN_ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
 
-/// How often a file is tried to be made and opened in turn, while others make and remove it.
+/// Maximum number of create-or-open attempts while other processes concurrently create and remove the file.
 const CREATE_ATTEMPTS_MAX: usize = 100;
 
 /// An open regular file.
 #[derive(Debug)]
 pub struct OpenFile {
     descriptor: OwnedFd,
-    /// It was opened to append, whatever became of the flag at the node.
+    /// Whether the file was opened with `O_APPEND`, regardless of later flag changes on the node.
     pub appends: bool,
-    /// It can be written through.
+    /// Whether the file is open for writing.
     writes: bool,
-    /// What is read may be kept.
+    /// Whether the node may cache the file's data.
     pub cached: bool,
-    /// A lock of the open file itself has been asked for: `flock`'s, or one of its description.
+    /// Whether a `flock` or OFD lock has been requested on this open file.
     pub locks: AtomicBool,
-    /// Somebody else has it as well, and its locks.
+    /// Whether the open file and its locks have been handed to another owner.
     pub given: AtomicBool,
-    /// Keeps the node reachable.
+    /// Keeps the inode reachable.
     pub node: Pin,
 }
 
@@ -76,7 +76,7 @@ impl AsFd for OpenFile {
 }
 
 impl OpenFile {
-    /// It can be written through.
+    /// Returns true if the file is open for writing.
     pub fn writes(&self) -> bool {
         self.writes
     }
@@ -101,7 +101,7 @@ impl Open {
 }
 
 impl Open {
-    /// Nothing but the table and who asks has it, and no lock was asked for.
+    /// Returns true if only the table and the caller hold a reference, and no lock was ever requested.
     fn is_at_rest(&self) -> bool {
         match self {
             Self::File(file) => Arc::strong_count(file) == 2 && !file.locks.load(Ordering::Relaxed),
@@ -121,14 +121,14 @@ impl AsFd for Open {
     }
 }
 
-/// The table of open files and directories. A handle is only good together with its node.
+/// The table of open files and directories. A handle is valid only together with its inode ID.
 #[derive(Debug)]
 pub struct Handles {
     table: RwLock<HashMap<u64, Slot, Mixing>>,
     next: AtomicU64,
 }
 
-/// What a handle stands for.
+/// A handle table entry, either open or suspended.
 #[derive(Debug)]
 enum Slot {
     Open(Open),
@@ -145,7 +145,7 @@ impl Slot {
 }
 
 impl Handles {
-    /// An empty table.
+    /// Creates an empty handle table.
     pub fn new() -> Self {
         Self {
             table: RwLock::default(),
@@ -153,7 +153,7 @@ impl Handles {
         }
     }
 
-    /// The open file or directory with this handle, or what it was.
+    /// Looks up a handle. The inner result is `Err` if the handle is suspended.
     fn find(&self, handle: u64, node: u64) -> Result<std::result::Result<Open, Arc<Resting>>> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         match table.get(&handle).filter(|slot| slot.node() == node) {
@@ -163,12 +163,12 @@ impl Handles {
         }
     }
 
-    /// Handles that are in use, whether what they stand for is open or rests.
+    /// Returns the number of handles, including suspended ones.
     pub fn count(&self) -> usize {
         self.table.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Forgets them all.
+    /// Removes and closes all handles.
     pub fn clear(&self) {
         let all = std::mem::take(&mut *self.table.write().unwrap_or_else(PoisonError::into_inner));
         drop(all);
@@ -186,8 +186,8 @@ impl Handles {
         table.remove(&handle)
     }
 
-    /// An open file rests from now on, unless somebody besides the caller uses it at this moment, or has locked it: a lock ends with the
-    /// open file. It is given to the caller, who closes it.
+    /// Suspends a handle and returns the old entry for the caller to close. Fails if another thread is using
+    /// the file or if it has been locked, since closing would release the lock.
     fn rest(&self, handle: u64, open: &Open, resting: Resting) -> Result<Slot> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
@@ -198,7 +198,8 @@ impl Handles {
         }
     }
 
-    /// What rested is open again, unless somebody else has been quicker. What the handle stands for is returned.
+    /// Installs the reopened file for a suspended handle, unless another thread did so first. Returns the
+    /// handle's open file.
     fn wake(&self, handle: u64, resting: &Arc<Resting>, open: Open) -> Result<Open> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
@@ -212,16 +213,16 @@ impl Handles {
     }
 }
 
-/// How something was opened that nobody uses now: it is closed, and opened again when it is used.
+/// A suspended handle: an idle file that has been closed and is reopened on its next use.
 #[derive(Debug)]
 struct Resting {
     flags: OFlags,
-    /// Keeps it within reach, whatever becomes of its name.
+    /// Keeps the inode reachable even if it is renamed or unlinked.
     node: Pin,
 }
 
 impl FileService {
-    /// The open file or directory with this handle. If it rests it is opened again.
+    /// Returns the open file or directory for a handle, reopening it if suspended.
     pub(super) fn open_any(&self, handle: u64, node: u64) -> Result<Open> {
         let resting = match self.handles.find(handle, node)? {
             Ok(open) => return Ok(open),
@@ -232,7 +233,7 @@ impl FileService {
         self.handles.wake(handle, &resting, open)
     }
 
-    /// Opens what rests. What it was said to be when it was opened first it is until something else is said.
+    /// Reopens a suspended handle. The cacheability granted by the original open lasts until invalidated.
     fn open_again(&self, resting: &Resting, pin: Pin) -> Result<Open> {
         let reached = self.nodes.descriptor(&resting.node.0, &self.credentials)?;
         let (path, flags) = (proc_path(&*reached), resting.flags);
@@ -269,8 +270,8 @@ impl FileService {
         }
     }
 
-    /// Nobody uses an open file now, and somebody may: it is closed, but stays within reach. Not where that keeps others from
-    /// unmounting what it is on, nor if it is more than something to read.
+    /// Suspends an idle handle: closes the file but keeps its inode pinned. Fails with `EBUSY` if the pin
+    /// could block an unmount, or unless the file is read-only and cacheable.
     pub(super) fn rest(&self, handle: u64, node: u64) -> Result<()> {
         let Ok(open) = self.handles.find(handle, node)? else {
             return Ok(());
@@ -293,16 +294,16 @@ impl FileService {
         Ok(())
     }
 
-    /// Completes an open: enters the file in the table.
+    /// Completes an open by adding the file to the handle table.
     fn opened(&self, pin: Pin, descriptor: OwnedFd, flags: OFlags, fresh: bool) -> Result<OpenReply> {
         if flags.contains(OFlags::DIRECT) {
-            // The node's kernel bypasses its cache, and home's has agreed to the flag; but the service's buffers are not
-            // aligned as the flag demands.
+            // The node's kernel bypasses its cache and home's kernel has accepted `O_DIRECT`. Clear the flag
+            // now, because the service's buffers are not suitably aligned.
             let now = rustix::fs::fcntl_getfl(&descriptor)?;
             rustix::fs::fcntl_setfl(&descriptor, now - OFlags::DIRECT)?;
         }
         let direct = match self.devices.class(pin.0.identity.device, &descriptor) {
-            // The node's kernel does not know where the end is.
+            // Appends bypass the cache, because the node's kernel does not know the current end of the file.
             Class::Real => flags.contains(OFlags::APPEND) && flags & OFlags::RWMODE == OFlags::WRONLY,
             Class::Made => true,
             Class::Unknown => !fresh && stat_descriptor(&descriptor)?.stx_size == 0,
@@ -313,7 +314,7 @@ impl FileService {
         if writes && !flags.intersects(waits) && write_behind::is_ample(&descriptor) {
             open_flags |= open_reply_flag::BEHIND;
         }
-        // Before anything is read.
+        // Start watching before any data is read.
         let cached = !direct && self.standing_of_open(&pin.0, descriptor.as_fd(), flags).contents;
         if cached {
             open_flags |= open_reply_flag::KEEP_CACHE;
@@ -337,13 +338,13 @@ impl FileService {
         })
     }
 
-    /// Opens a node's file at home, whatever its name is now.
+    /// Opens an inode at home, regardless of its current name.
     fn open_node(&self, node: &Arc<Node>, flags: u32) -> Result<OpenReply> {
         match node.identity.kind {
             libc::S_IFREG => {}
             libc::S_IFDIR => return Err(Errno::ISDIR),
             libc::S_IFLNK => return Err(Errno::LOOP),
-            // FIFOs and devices are opened by the caller's deputy; a socket cannot be.
+            // The caller's deputy opens FIFOs and devices; sockets cannot be opened.
             _ => return Err(Errno::NXIO),
         }
         let pin = node.pin();
@@ -369,7 +370,7 @@ impl FileService {
         let node = self.nodes.get(request.header.node)?;
         let mut flags = record.flags;
         if record.open_flags & OPEN_PROMISED != 0 {
-            // Others wait behind it.
+            // Must not block: later requests are queued behind this one.
             flags |= libc::O_NONBLOCK as u32;
         }
         let mut open = self.open_node(&node, flags)?;
@@ -391,8 +392,8 @@ impl FileService {
         Ok(())
     }
 
-    /// The program that a refused request was about, and why no node can execute it, though home's kernel would: its caller may execute but not read
-    /// it, or it is a 32-bit one.
+    /// Diagnoses a failed open for `execve` that would succeed at home, because the program is execute-only
+    /// or 32-bit. Returns the program's path and the reason.
     pub fn unusable_program(&self, request: &[u8], reply: &[u8]) -> Option<(PathBuf, &'static str)> {
         let (answer, _) = ReplyHeader::read_from_prefix(reply).ok()?;
         let why = match -answer.error {
@@ -423,8 +424,8 @@ impl FileService {
         let asked = OFlags::from_bits_retain(record.flags);
         let flags = asked & OPEN_FLAGS;
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
-        // Always exclusively: what turned up under this name in the meantime is opened like anything that was there,
-        // so that a FIFO or link among it does no harm.
+        // Always create with `O_EXCL`. An entry that appeared concurrently is then handled like any existing
+        // file, so a FIFO or symlink does no harm.
         let make = OPEN_ALWAYS | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW;
         for _ in 0..CREATE_ATTEMPTS_MAX {
             match rustix::fs::openat(&*directory, name, flags | make, mode) {
@@ -439,14 +440,14 @@ impl FileService {
             }
             let (node, stat, standing) = match self.find(parent, &directory, name) {
                 Ok(found) => found,
-                // Gone again.
+                // Removed concurrently; retry.
                 Err(Errno::NOENT) => continue,
                 Err(errno) => return Err(errno),
             };
             let opened = match node.identity.kind {
                 libc::S_IFREG => self.open_node(&node, record.flags),
                 libc::S_IFDIR => Err(Errno::ISDIR),
-                // The node's kernel looks the path up again, follows or opens what it finds.
+                // `ESTALE` makes the node's kernel repeat the lookup, and follow or open the result.
                 _ => Err(Errno::STALE),
             };
             match opened {
@@ -468,7 +469,7 @@ impl FileService {
         let record: CreateRequest = request.record()?;
         let directory = self.descriptor(request.header.node)?;
         let asked = OFlags::from_bits_retain(record.flags);
-        // Here `O_EXCL` says that the file may never get a name.
+        // With `O_TMPFILE`, `O_EXCL` means that the file can never be linked.
         let flags = asked & OPEN_FLAGS.difference(OFlags::TRUNC);
         let make = OPEN_ALWAYS | OFlags::TMPFILE | (asked & OFlags::EXCL);
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
@@ -543,7 +544,7 @@ impl FileService {
         Ok(())
     }
 
-    /// Closes what nobody has been told of.
+    /// Closes a handle that was never sent to the node.
     pub(super) fn close_early(&self, handle: u64) {
         drop(self.handles.remove(handle));
     }
@@ -584,9 +585,9 @@ impl FileService {
         Ok(())
     }
 
-    /// True for requests that are to be served in the order in which they came, although nobody waits for them: writes, and attributes, of
-    /// which the caller has been told that they are done, the dropping of locks, the opening of a file of which it has been told that it is open, the closing of one that
-    /// others may be waiting to see closed, and where a job begins.
+    /// Returns true for asynchronous requests that must be executed in arrival order: writes, attribute
+    /// changes, unlocks and opens already acknowledged to the caller, closes that other processes may be
+    /// waiting for, and a job's initial working directory.
     pub fn is_in_order(&self, request: &[u8]) -> bool {
         let Ok(mut request) = Request::new(request) else {
             return false;
@@ -605,7 +606,7 @@ impl FileService {
                 .record::<FlushRequest>()
                 .is_ok_and(|record| record.flags & FLUSH_BEHIND != 0),
             Some(Opcode::Release | Opcode::ReleaseDirectory) => self.closes_in_order(&mut request),
-            // A removed file goes with the last that is known of it.
+            // `IN_DELETE_SELF` fires only when the last reference to a deleted file is dropped.
             Some(Opcode::Forget | Opcode::BatchForget) => self.guests_see(libc::IN_DELETE_SELF),
             Some(Opcode::Open) => request
                 .record::<OpenRequest>()
@@ -617,7 +618,8 @@ impl FileService {
         }
     }
 
-    /// True if the file holds a lock, or keeps others from executing it, or a guest may be told that it is closed.
+    /// Returns true if a close is observable: the file holds a lock, blocks `execve` by being open for
+    /// writing, or a guest watches for close events.
     fn closes_in_order(&self, request: &mut Request<'_>) -> bool {
         if self.guests_see(libc::IN_CLOSE_NOWRITE) {
             return true;
@@ -630,7 +632,7 @@ impl FileService {
             Ok(Ok(Open::Directory(directory))) => return directory.locks.load(Ordering::Relaxed),
             Ok(Err(_)) | Err(_) => return false,
         };
-        // One that has no name left can be large, and its blocks be freed now: that may take long, and nobody sees it.
+        // Closing an unlinked file frees its blocks, which can be slow and is not observable.
         file.locks.load(Ordering::Relaxed)
             || file.writes && stat_descriptor(&file.descriptor).is_ok_and(|status| status.stx_nlink > 0)
     }
@@ -650,7 +652,7 @@ impl FileService {
     }
 }
 
-/// Whether a file is a program for 32-bit x86: its calls would not come through a world's filter.
+/// Returns true for a 32-bit ELF program, whose system calls the sandbox's filter would reject.
 fn is_32_bit(file: &OwnedFd) -> bool {
     let mut head = [0; 5];
     // `ELFCLASS32`.

@@ -1,4 +1,4 @@
-//! What a change has left, behind the reply to it ([`afield_link::post_op`]).
+//! Appends post-operation attributes to the replies to modifying requests ([`afield_link::post_op`]).
 
 use std::ffi::CStr;
 use std::os::fd::AsFd;
@@ -16,11 +16,11 @@ use super::decode::Request;
 use super::nodes::{Identity, stat_name};
 use super::{FileService, Result};
 
-/// Where what a file may do is kept.
+/// Name of the xattr that stores file capabilities.
 const CAPABILITIES: &str = "security.capability";
 
 impl FileService {
-    /// Appends to the reply to a request what that has left, if it was one after which something is not as it was.
+    /// Appends post-operation attributes to a reply, if the request modified any inodes.
     pub(super) fn tell_aftermath(
         &self,
         opcode: Opcode,
@@ -101,7 +101,8 @@ impl FileService {
         }
     }
 
-    /// What a node is now, if home says when that changes. First it is watched, then looked at.
+    /// Returns an inode's post-operation attributes, if they are cacheable. The inode is watched before it is
+    /// examined.
     fn after(&self, node: u64, flags: u32) -> Option<After> {
         let node = self.nodes.get(node).ok()?;
         if !self.standing(&node, None).attributes {
@@ -132,7 +133,8 @@ impl FileService {
         self.after(node, flags)
     }
 
-    /// Of a directory that may be written to, if home can say when that changes.
+    /// Returns post-operation attributes that mark a directory as writable, if home can report when that
+    /// changes.
     fn after_vouching(&self, node: u64) -> Option<After> {
         let directory = self.nodes.get(node).ok().filter(|node| node.is_directory())?;
         let after = self.after(node, WRITABLE)?;
@@ -140,8 +142,10 @@ impl FileService {
         self.coherence()?.vouch(node, descriptor).then_some(after)
     }
 
-    /// The same of one that has just been made. First its names are watched, then it is looked into: others may be quick. On this machine asking costs less
-    /// than that, and who watches the directory around it would see it.
+    /// Returns the post-operation attributes of a new directory, including whether it is empty. The directory
+    /// is watched before it is read, since other processes may already be adding entries. The check is
+    /// skipped for a node on this machine, where a lookup is cheaper and watchers of the parent would see the
+    /// read.
     fn after_new_directory(&self, node: u64) -> Option<After> {
         let mut after = self.after_directory(node)?;
         if after.flags & NAMES != 0 && self.is_early() && self.is_empty(node).unwrap_or(false) {
@@ -161,7 +165,8 @@ impl FileService {
         Ok(true)
     }
 
-    /// Of a file that has been opened with these flags; `reply` begins with its number.
+    /// Returns the post-operation attributes of a file opened for writing or truncation. `reply` starts with
+    /// the `OpenReply`.
     fn after_open(&self, node: u64, flags: u32, reply: &[u8]) -> Option<After> {
         let flags = OFlags::from_bits_retain(flags);
         if flags & OFlags::RWMODE == OFlags::RDONLY && !flags.contains(OFlags::TRUNC) {
@@ -177,7 +182,8 @@ impl FileService {
         self.after(node, flags)
     }
 
-    /// Of both directories and of what has been moved from one to the other; the request goes on with its old name and the new one.
+    /// Returns the post-operation attributes of both directories of a rename and of the moved inode.
+    /// `request` must be positioned at the old and new names.
     fn after_move(&self, request: &mut Request<'_>, to: u64) -> impl Iterator<Item = After> + use<> {
         let node = request.header.node;
         let mut from = self.after_directory(node);
@@ -189,7 +195,7 @@ impl FileService {
         if let Some(from) = &mut from
             && !matches!(look(node, old), Err(Errno::NOENT))
         {
-            // Both names are the same file's, or they have been exchanged.
+            // The old name still exists: both names are links to one file, or they were exchanged.
             from.flags &= !NAMES;
         }
         let moved = look(to, new)

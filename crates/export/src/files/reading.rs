@@ -1,5 +1,4 @@
-//! What the mounts mean for files: whether reading one changes its time of access, by what the kernel does with that on each mount,
-//! and whether it may be kept within reach.
+//! Per-mount properties of files: whether a read updates the atime, and whether idle files may stay pinned.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -9,20 +8,21 @@ use rustix::fs::Statx;
 
 use crate::mounts::{self, Mount};
 
-/// Mount points that nobody unmounts while the system runs.
+/// Mount points assumed to stay mounted while the system runs.
 const STAYING: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
-/// A time of access that is older than this is about to be renewed: the kernel does so when it is a day old.
+/// Age at which an atime is considered due for an update. Under `relatime`, the kernel updates it after one
+/// day.
 const RENEWED_SECONDS: i64 = 23 * 3600;
 
-/// What a mount does with times of access.
+/// A mount's atime policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reading {
-    /// Each reading sets them, as far as is known.
+    /// Every read is assumed to update the atime.
     Sets,
-    /// It sets those that are not later than other times, or old.
+    /// `relatime`: a read updates the atime if it is old or not later than the mtime or ctime.
     Relative,
-    /// None does.
+    /// Reads never update the atime.
     Nothing,
 }
 
@@ -31,20 +31,20 @@ enum Reading {
 struct Options {
     files: Reading,
     directories: Reading,
-    /// Nobody wants to unmount it.
+    /// Whether the mount is assumed to be permanent.
     stays: bool,
 }
 
-/// By mount, as of one state of all mounts.
+/// A mount table generation, and the options by mount ID at that generation.
 type Table = (Option<u64>, Arc<HashMap<u64, Options>>);
 
-/// The mounts, as far as they matter here.
+/// A cache of the mount options relevant to reading files.
 #[derive(Debug, Default)]
 pub struct Mounts(RwLock<Table>);
 
 impl Mounts {
-    /// True if attributes stay what they are, however often what they are of is read, for the next hour. `state` is another number
-    /// when mounts are not what they were.
+    /// Returns true if reads will not update the file's atime within the next hour. `state` is the mount
+    /// table generation.
     pub fn is_settled(&self, stat: &Statx, state: u64) -> bool {
         let Some(options) = self.table(state).get(&stat.stx_mnt_id).copied() else {
             return false;
@@ -69,7 +69,7 @@ impl Mounts {
         }
     }
 
-    /// True if a mount stays as long as the system runs. What may be unmounted is not to be held by who has been done with it.
+    /// Returns true if a mount is assumed to be permanent. Idle handles must not keep other mounts busy.
     pub fn stays(&self, mount: u64, state: u64) -> bool {
         self.table(state).get(&mount).is_some_and(|options| options.stays)
     }

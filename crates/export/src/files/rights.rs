@@ -1,8 +1,9 @@
-//! What a guest may do beyond what its user may: its deputy's capabilities.
+//! Tracks guests' capabilities, which are those of their deputies.
 //!
-//! A service of root serves root's guests with all that it may do itself, and others with nothing. That is wrong for root without some capability, as in a
-//! container or after `setpriv --bounding-set`, and for another user with one. Such guests are noted here. A deputy executes no program when its
-//! guest does, so what the kernel would make of its capabilities then is computed.
+//! By default, a service running as root uses all its capabilities for root guests and none for other guests.
+//! That is wrong for root with reduced capabilities (in a container, or after `setpriv --bounding-set`) and
+//! for other users that have some, so such guests are recorded here. A deputy does not call `execve` when its
+//! guest does, so the kernel's capability transformation is emulated.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,10 +11,10 @@ use std::sync::{PoisonError, RwLock};
 
 use super::{Result, sys};
 
-/// Capability sets of a process, and what the kernel needs to know beside them when it executes a program.
+/// A process's capability sets, and the user IDs that affect them on `execve`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rights {
-    /// Real, effective and file-system user.
+    /// Real, effective and file-system user IDs.
     users: [u32; 3],
     inheritable: u64,
     permitted: u64,
@@ -23,7 +24,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Those of a process; `None` if it is gone.
+    /// Reads a process's capabilities. Returns `None` if the process no longer exists.
     pub fn of(pid: u32) -> Option<Self> {
         Self::parse(&afield_link::machine::read_proc(format!("/proc/{pid}/status")).ok()?)
     }
@@ -48,8 +49,9 @@ impl Rights {
         })
     }
 
-    /// What is left when the process executes a program without capabilities of its own (capabilities(7)). A deputy cannot gain any, so what root
-    /// would have back is not there. `no_root`: root is a user like others (`SECBIT_NOROOT`).
+    /// Computes the capabilities after executing a program without file capabilities (capabilities(7)). A
+    /// deputy cannot gain capabilities, so those that root would regain are omitted. `no_root` is
+    /// `SECBIT_NOROOT`.
     pub fn after_exec(mut self, no_root: bool) -> Self {
         let [real, effective, _] = self.users;
         let is_root = !no_root && (real == 0 || effective == 0);
@@ -65,14 +67,14 @@ impl Rights {
         self
     }
 
-    /// Whether it may use any System V object, whatever its mode.
+    /// Returns true if the process may bypass permission checks on System V IPC objects.
     pub fn owns_ipc(&self) -> bool {
         /// `CAP_IPC_OWNER`
         const OWNS_IPC: u64 = 1 << 15;
         self.effective & OWNS_IPC != 0
     }
 
-    /// Effective, permitted and inheritable capabilities, as `capset` wants them.
+    /// Returns the effective, permitted and inheritable sets, in `capset` order.
     pub fn sets(&self) -> [u64; 3] {
         [self.effective, self.permitted, self.inheritable]
     }
@@ -83,17 +85,17 @@ pub fn set_capabilities(sets: [u64; 3]) -> Result<()> {
     sys::set_thread_capabilities(&sys::CapabilitySets::new(sets))
 }
 
-/// Guests whose capabilities do not follow from their user.
+/// Guests whose capabilities differ from the default for their uid.
 #[derive(Debug, Default)]
 pub struct Unusual {
-    /// There is one.
+    /// Whether any guest has ever been recorded; avoids locking otherwise.
     any: AtomicBool,
-    /// Their effective capabilities, by home pid.
+    /// The guests' effective capabilities, by home pid.
     guests: RwLock<HashMap<u32, u64>>,
 }
 
 impl Unusual {
-    /// Notes what a guest may do now. `all` is what a guest of root may that has lost nothing.
+    /// Records a guest's current capabilities. `all` is the default set for a root guest.
     pub fn note(&self, pid: u32, rights: &Rights, all: u64) {
         let usual = if rights.users[2] == 0 { all } else { 0 };
         match rights.effective == usual {
@@ -106,21 +108,21 @@ impl Unusual {
         }
     }
 
-    /// A guest has forked.
+    /// Copies the parent's entry to the child after a fork.
     pub fn inherit(&self, parent: u32, child: u32) {
         if let Some(effective) = self.of(parent) {
             self.lock().insert(child, effective);
         }
     }
 
-    /// A guest has ended.
+    /// Removes the entry of a guest that has exited.
     pub fn forget(&self, pid: u32) {
         if self.any.load(Ordering::Acquire) {
             self.lock().remove(&pid);
         }
     }
 
-    /// The effective capabilities of a guest that is noted.
+    /// Returns a guest's effective capabilities if they differ from the default.
     pub fn of(&self, pid: u32) -> Option<u64> {
         if !self.any.load(Ordering::Acquire) {
             return None;
@@ -159,14 +161,14 @@ mod tests {
             ..root()
         };
         assert_eq!(bounded.after_exec(false).sets(), [ALL & !2, ALL & !2, 0]);
-        // The bounding set does not take what is inheritable.
+        // The bounding set does not mask inheritable capabilities.
         let inheriting = Rights {
             inheritable: 2,
             ..bounded
         };
         assert_eq!(inheriting.after_exec(false).effective, ALL);
         assert_eq!(root().after_exec(true).sets(), [0, 0, 0]);
-        // What was kept over a change of the user is gone, but for ambient capabilities.
+        // Capabilities retained across a uid change are lost, except ambient ones.
         let user = Rights {
             users: [1000; 3],
             ..root()
@@ -178,7 +180,7 @@ mod tests {
             ..user
         };
         assert_eq!(ambient.after_exec(false).sets(), [5, 5, 5]);
-        // A program of root's that a user executes has no effective ones (its real user is root).
+        // With real uid 0 and a non-root effective uid, capabilities are permitted but not effective.
         let real = Rights {
             users: [0, 1000, 1000],
             ..root()

@@ -21,20 +21,20 @@ fn check(result: libc::c_long) -> Result<usize> {
     usize::try_from(result).map_err(|_| last_errno())
 }
 
-/// `pread` of at most `size` bytes, appended to `target`. Gives the count; 0 is the end of the file.
+/// Appends at most `size` bytes to `target` with `pread`. Returns the count, or 0 at end of file.
 pub fn read_append(file: BorrowedFd<'_>, target: &mut Vec<u8>, size: usize, offset: u64) -> Result<usize> {
     target.reserve(size);
     let spare = &mut target.spare_capacity_mut()[..size];
     let (filled, _) = rustix::io::pread(file, spare, offset)?;
     let count = filled.len();
-    // SAFETY: `pread` initialised `count` bytes from the vector's end on, within its capacity.
+    // SAFETY: `pread` initialized the first `count` bytes of the spare capacity.
     unsafe { target.set_len(target.len() + count) };
     Ok(count)
 }
 
-/// `pread` of at most as much as the room has. Gives the count; 0 is the end of the file.
+/// Reads into the buffer `room` with `pread`. Returns the count, or 0 at end of file.
 pub fn read_to(file: BorrowedFd<'_>, room: &Room<'_>, offset: u64) -> Result<usize> {
-    // SAFETY: the kernel writes to the room, no more than its length.
+    // SAFETY: the kernel writes at most `room.length()` bytes to `room`.
     let count = unsafe {
         libc::pread(
             file.as_raw_fd(),
@@ -54,15 +54,15 @@ pub fn write(file: BorrowedFd<'_>, data: Data<'_>, offset: u64, how: ReadWriteFl
     };
     let (number, offset) = (file.as_raw_fd(), offset as i64);
     let count = match how.is_empty() {
-        // SAFETY: the kernel reads the data, no more than its length.
+        // SAFETY: the kernel reads at most `data.length()` bytes from `data`.
         true => unsafe { libc::pwrite(number, piece.iov_base, piece.iov_len, offset) },
-        // SAFETY: the same, as the vector's one piece.
+        // SAFETY: the single iovec covers exactly `data`, which the kernel only reads.
         false => unsafe { libc::pwritev2(number, &raw const piece, 1, offset, how.bits() as i32) },
     };
     check(count as libc::c_long)
 }
 
-/// `getdents64`: fills `buffer` with directory records and gives their bytes; 0 is the end.
+/// Fills `buffer` with `getdents64`. Returns the byte count, or 0 at the end of the directory.
 pub fn directory_records(directory: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<usize> {
     // SAFETY: the kernel writes at most `buffer.len()` bytes to `buffer`.
     check(unsafe {
@@ -78,13 +78,13 @@ pub fn directory_records(directory: BorrowedFd<'_>, buffer: &mut [u8]) -> Result
 /// `truncate` by path.
 pub fn truncate(path: &CStr, size: u64) -> Result<()> {
     let size = i64::try_from(size).map_err(|_| Errno::INVAL)?;
-    // SAFETY: `path` is a NUL-ended string.
+    // SAFETY: `path` is a NUL-terminated string.
     check(unsafe { libc::truncate(path.as_ptr(), size) }.into()).map(drop)
 }
 
-/// `close` with its error, which network file systems use to report failed writes.
+/// Closes a descriptor and returns any error, which is how network file systems report failed writes.
 pub fn close(file: OwnedFd) -> Result<()> {
-    // SAFETY: the descriptor was owned and is given up here.
+    // SAFETY: the descriptor is owned, and is consumed here.
     check(unsafe { libc::close(file.into_raw_fd()) }.into()).map(drop)
 }
 
@@ -94,8 +94,8 @@ pub fn unshare_file_context() -> Result<()> {
     check(unsafe { libc::unshare(libc::CLONE_FS) }.into()).map(drop)
 }
 
-/// `ioctl` whose argument points to memory of exactly the size that the command reads or writes, which the caller
-/// guarantees by taking both from one table.
+/// Calls `ioctl` with a pointer to `memory`, which must have exactly the size that the command reads or
+/// writes. The caller ensures this by taking both from one table.
 pub fn ioctl(file: impl AsFd, command: u32, memory: &mut [u8]) -> Result<i32> {
     // SAFETY: `memory` is valid for reads and writes of the command's size, as the contract says.
     let result = check(
@@ -121,7 +121,7 @@ pub fn description_lock(file: BorrowedFd<'_>, command: i32, lock: &mut libc::flo
     check(unsafe { libc::fcntl(file.as_raw_fd(), command, std::ptr::from_mut(lock)) }.into()).map(drop)
 }
 
-/// `struct if_dqblk`: limits, use and times.
+/// `struct if_dqblk`: quota limits, usage and grace times.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 struct Quota {
@@ -143,10 +143,9 @@ struct ExtendedFlags {
     rest: [u32; 3],
 }
 
-/// Whether the space that a file may take is limited for its owner, group or project, as far as that can be seen; true if it
-/// might be.
+/// Returns true if a user, group or project block quota applies to the file, or might apply.
 pub fn has_quota(file: BorrowedFd<'_>) -> bool {
-    /// `Q_GETQUOTA`, above the kind of quota.
+    /// `Q_GETQUOTA`, shifted so that the quota type can be ORed in.
     const GET: u32 = 0x0080_0007 << 8;
     /// `FS_IOC_FSGETXATTR`.
     const GET_FLAGS: libc::c_ulong = 0x801c_581f;
@@ -167,7 +166,7 @@ pub fn has_quota(file: BorrowedFd<'_>) -> bool {
         });
         match got {
             Ok(_) if quota.block_hard_limit == 0 && quota.block_soft_limit == 0 => {}
-            // There is no such thing here, or nobody may use it.
+            // Quotas are unsupported or disabled here.
             Err(Errno::SRCH | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::OPNOTSUPP) => {}
             _ => return true,
         }
@@ -180,7 +179,7 @@ pub fn has_quota(file: BorrowedFd<'_>) -> bool {
 
 /// Sets the calling thread's file-system user id; an error if the kernel refused.
 pub fn set_file_user(uid: u32) -> Result<()> {
-    // SAFETY: plain numbers; the raw call changes the calling thread only.
+    // SAFETY: the arguments are integers; the raw call affects only the calling thread.
     let now = unsafe {
         libc::syscall(libc::SYS_setfsuid, uid);
         libc::syscall(libc::SYS_setfsuid, u32::MAX)
@@ -194,7 +193,7 @@ pub fn set_file_user(uid: u32) -> Result<()> {
 
 /// Sets the calling thread's file-system group id; an error if the kernel refused.
 pub fn set_file_group(gid: u32) -> Result<()> {
-    // SAFETY: plain numbers; the raw call changes the calling thread only.
+    // SAFETY: the arguments are integers; the raw call affects only the calling thread.
     let now = unsafe {
         libc::syscall(libc::SYS_setfsgid, gid);
         libc::syscall(libc::SYS_setfsgid, u32::MAX)
@@ -208,11 +207,11 @@ pub fn set_file_group(gid: u32) -> Result<()> {
 
 /// Sets the calling thread's supplementary groups.
 pub fn set_thread_groups(groups: &[u32]) -> Result<()> {
-    // SAFETY: the kernel reads `groups.len()` numbers; the raw call changes the calling thread only.
+    // SAFETY: the kernel reads `groups.len()` IDs; the raw call affects only the calling thread.
     check(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) }).map(drop)
 }
 
-/// A thread's capability sets, as `capget` has them.
+/// A thread's capability sets, in the layout used by `capget`.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 pub struct CapabilitySets {
@@ -220,7 +219,7 @@ pub struct CapabilitySets {
 }
 
 impl CapabilitySets {
-    /// The same sets with only these capabilities effective.
+    /// Replaces the effective set with `capabilities`, limited to the permitted set.
     pub fn with_effective(mut self, capabilities: u64) -> Self {
         self.sets[0][0] = capabilities as u32 & self.sets[0][1];
         self.sets[1][0] = (capabilities >> 32) as u32 & self.sets[1][1];
@@ -232,7 +231,7 @@ impl CapabilitySets {
         u64::from(self.sets[1][0]) << 32 | u64::from(self.sets[0][0])
     }
 
-    /// Effective, permitted and inheritable capabilities.
+    /// Builds the sets from effective, permitted and inheritable masks.
     pub fn new(sets: [u64; 3]) -> Self {
         Self {
             sets: [sets.map(|set| set as u32), sets.map(|set| (set >> 32) as u32)],
@@ -240,14 +239,14 @@ impl CapabilitySets {
     }
 }
 
-/// `_LINUX_CAPABILITY_VERSION_3` and "the calling thread".
+/// Header for `capget` and `capset`: `_LINUX_CAPABILITY_VERSION_3`, and pid 0 for the calling thread.
 const CAPABILITY_HEADER: [u32; 2] = [0x2008_0522, 0];
 
 /// Capabilities of the calling thread.
 pub fn thread_capabilities() -> Result<CapabilitySets> {
     let mut header = CAPABILITY_HEADER;
     let mut sets = CapabilitySets::default();
-    // SAFETY: version 3 has a header of two and data of two times three 32-bit numbers.
+    // SAFETY: version 3 takes a header of two 32-bit words and data of 2 x 3 words, as passed here.
     check(unsafe { libc::syscall(libc::SYS_capget, header.as_mut_ptr(), &raw mut sets) })?;
     Ok(sets)
 }
@@ -255,14 +254,14 @@ pub fn thread_capabilities() -> Result<CapabilitySets> {
 /// Sets the capabilities of the calling thread.
 pub fn set_thread_capabilities(sets: &CapabilitySets) -> Result<()> {
     let mut header = CAPABILITY_HEADER;
-    // SAFETY: version 3 has a header of two and data of two times three 32-bit numbers.
+    // SAFETY: version 3 takes a header of two 32-bit words and data of 2 x 3 words, as passed here.
     check(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), std::ptr::from_ref(sets)) }).map(drop)
 }
 
-/// How often the calling thread has waited for something. That others had the processor meanwhile does not count.
+/// Returns the calling thread's number of voluntary context switches. Preemption is not counted.
 pub fn waits() -> i64 {
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
-    // SAFETY: the kernel fills a structure of its own layout, for which zeros are values, too.
+    // SAFETY: the kernel fills a `rusage` struct, for which all zeros is also a valid value.
     unsafe {
         libc::getrusage(libc::RUSAGE_THREAD, usage.as_mut_ptr());
         usage.assume_init().ru_nvcsw

@@ -1,6 +1,6 @@
-//! What may be said to be valid until home says otherwise: what is watched ([`crate::coherence`]).
+//! Decides which replies a node may cache until invalidated: those for watched inodes ([`crate::coherence`]).
 //!
-//! First something is watched, then it is looked at: so whatever changes after the look is told.
+//! An inode is always watched before its state is read, so every later change is reported.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -18,21 +18,21 @@ use super::rights::{Rights, Unusual};
 use super::{FileService, Result};
 use crate::coherence::{self, Begun, Mark, Writers};
 
-/// For how long a node's kernel may believe what it is told.
+/// Returns the FUSE cache timeout: unlimited if `holds`, otherwise zero.
 pub(super) fn seconds(holds: bool) -> u64 {
     if holds { FOREVER_SECONDS } else { 0 }
 }
 
-/// What holds of a node until home says otherwise.
+/// Which parts of an inode a node may cache until home invalidates them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Standing {
-    /// Its attributes.
+    /// Whether the attributes are cacheable.
     pub attributes: bool,
-    /// Its contents, or a directory's listing.
+    /// Whether the file data or directory listing is cacheable.
     pub contents: bool,
 }
 
-/// What is to follow the answer to a request.
+/// Per-request state that determines which invalidations must follow the reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity {
     begun: Begun,
@@ -40,25 +40,25 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// The file or directory of which the answer has what others may be changing.
+    /// Returns the inode whose data is in the reply, if other processes may be changing it without events.
     pub fn about(&self) -> Option<u64> {
         self.hot
     }
 }
 
 impl FileService {
-    /// Its part in the agent's registry, if what nodes keep is watched.
+    /// Returns this session's handle to the coherence registry, if caching is enabled.
     pub fn coherence(&self) -> Option<&coherence::Session> {
         self.session.as_ref()
     }
 
-    /// To be asked before a request is executed, and to be kept until it is answered.
+    /// Samples the change log. Call before executing a request, and keep the result until the reply is sent.
     pub fn begin(&self) -> Option<Validity> {
         let begun = self.session.as_ref()?.begin();
         Some(Validity { begun, hot: None })
     }
 
-    /// To be asked when the request has been executed: what has to follow the answer.
+    /// Updates `validity` for the data that a request returned. Call after executing the request.
     pub fn promised(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
@@ -70,7 +70,8 @@ impl FileService {
                 let Ok(record) = request.record::<ReadRequest>() else {
                     return Some(validity);
                 };
-                // Who reads past the node's cache says who he is. All others fill pages, of a mapping if the file is not cached otherwise.
+                // Direct reads carry a lock owner. All other reads fill the page cache, which for an uncached
+                // file means a mapping.
                 let fills = record.read_flags & READ_LOCK_OWNER == 0;
                 if let Ok(file) = self.open_file(record.handle, node)
                     && (file.cached || fills)
@@ -84,7 +85,7 @@ impl FileService {
                     return Some(validity);
                 };
                 if let Ok(directory) = self.open_listing(record.handle, node) {
-                    // What is listed may have been asked of the kernel by an earlier request.
+                    // The entries may have been buffered by an earlier request.
                     validity.begun = validity.begun.min(directory.filled().unwrap_or(validity.begun));
                     if directory.cached && !self.is_watched(&directory.node.0) {
                         validity.hot = Some(node);
@@ -96,14 +97,14 @@ impl FileService {
         Some(validity)
     }
 
-    /// Appends what follows the answer.
+    /// Appends the invalidations that must follow a reply.
     pub fn trailer(&self, validity: Option<Validity>, payload: &mut Vec<u8>) {
         if let (Some(session), Some(validity)) = (&self.session, validity) {
             session.trailer(validity.begun, validity.hot, payload);
         }
     }
 
-    /// Attributes have been changed in a way of which the kernel tells nobody.
+    /// Invalidates an inode's attributes after a change that raises no fanotify event.
     pub(super) fn changed_silently(&self, node: u64) {
         let mark = self.nodes.get(node).ok().and_then(|node| node.mark());
         if let (Some(session), Some(mark)) = (&self.session, mark) {
@@ -111,8 +112,8 @@ impl FileService {
         }
     }
 
-    /// Whether a file of which contents have been read is one that nobody else can store into unnoticed, and was when they were read:
-    /// whoever could then and cannot now has closed it, which is told.
+    /// Returns true if a file that was just read has no external writers. Checking after the read is enough:
+    /// a writer that has closed the file since then caused an invalidation.
     pub(super) fn stays_quiet(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
         if let (Some(mark), Some(session)) = (node.mark(), &self.session)
@@ -132,7 +133,7 @@ impl FileService {
             let _ = self.credentials.as_service(settle);
             return writers == Writers::None;
         }
-        // Watched anew for the next time.
+        // Restore the watch for the next read.
         let _ = self.standing(node, None);
         false
     }
@@ -141,12 +142,12 @@ impl FileService {
         node.mark().is_some_and(|mark| mark.is_alive())
     }
 
-    /// Before something is looked at; see [`look`](Self::look).
+    /// Returns a stamp for [`look`](Self::look). Call before reading an inode's state.
     pub(super) fn stamp(&self) -> u64 {
         self.session.as_ref().map_or(0, coherence::Session::stamp)
     }
 
-    /// Watches a node, if that can be.
+    /// Watches an inode if possible, and returns its mark.
     fn watched(&self, node: &Arc<Node>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
         let session = self.session.as_ref()?;
         if let Some(mark) = node.mark()
@@ -183,7 +184,7 @@ impl FileService {
             return None;
         };
         node.set_mark(&mark);
-        // Forgotten meanwhile, it would be watched for ever.
+        // If the inode was forgotten concurrently, the watch would leak.
         if !self
             .nodes
             .get(node.id)
@@ -195,7 +196,8 @@ impl FileService {
         Some(mark)
     }
 
-    /// Watches a node and finds out what holds of it from now on. `file` is an `O_PATH` descriptor of it, if there is one at hand.
+    /// Watches an inode and determines what the node may cache. `file` is its `O_PATH` descriptor, if
+    /// available.
     pub(super) fn standing(&self, node: &Arc<Node>, file: Option<BorrowedFd<'_>>) -> Standing {
         let (Some(session), Some(mark)) = (&self.session, self.watched(node, file)) else {
             return Standing::default();
@@ -228,7 +230,8 @@ impl FileService {
         }
     }
 
-    /// The same for a file that has just been opened through `open`.
+    /// Watches a newly opened file and determines what the node may cache, probing for writers through
+    /// `open`.
     pub(super) fn standing_of_open(&self, node: &Arc<Node>, open: BorrowedFd<'_>, flags: OFlags) -> Standing {
         let (Some(session), Some(mark)) = (&self.session, self.watched(node, None)) else {
             return Standing::default();
@@ -252,7 +255,7 @@ impl FileService {
         }
     }
 
-    /// Whether what names in a directory mean holds for all guests, if it is looked up from now on.
+    /// Returns true if subsequent lookups in a directory may be cached for all guests.
     pub(super) fn names_hold(&self, directory: &Arc<Node>, file: &PathDescriptor) -> bool {
         let (Some(session), Some(mark)) = (&self.session, self.watched(directory, Some(file.as_fd()))) else {
             return false;
@@ -260,8 +263,8 @@ impl FileService {
         directory.is_directory() && session.settle_search(&mark, file.as_fd())
     }
 
-    /// What holds of a node that was looked at after `stamp`, with the result `stat`. It is looked at again if it was not
-    /// watched then.
+    /// Determines what the node may cache of an inode whose `stat` was taken after `stamp`. Repeats the stat
+    /// if the inode was not yet watched then.
     pub(super) fn look(
         &self,
         node: &Arc<Node>,
@@ -280,7 +283,7 @@ impl FileService {
         Ok((stat_descriptor(file)?, standing))
     }
 
-    /// The node's kernel has forgotten lookups of a node.
+    /// Decreases an inode's lookup count, and stops watching the inode at zero.
     pub(super) fn forget_node(&self, id: u64, lookups: u64) {
         let Some(node) = self.nodes.forget(id, lookups) else {
             return;
@@ -295,8 +298,8 @@ impl FileService {
         }
     }
 
-    /// A node opens files by itself with this user's rights, or with those of one that it names; the same goes for
-    /// names. So it matters whether there is more than one.
+    /// Detects callers whose credentials differ from the service's. A node reuses opens and lookups without
+    /// asking home, so it matters whether its guests run as more than one user.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()
@@ -307,7 +310,8 @@ impl FileService {
         }
     }
 
-    /// A job has begun, in whose name this deputy acts. Whether it may do less or more than its user makes one expect.
+    /// Records the capabilities of a new job's deputy. Returns true if they differ from the default for its
+    /// uid.
     pub fn job_begins(&self, pid: u32) -> bool {
         if self.credentials.own().0 == 0
             && let Some(rights) = Rights::of(pid)
@@ -321,7 +325,8 @@ impl FileService {
         is_unusual
     }
 
-    /// A guest is about to change who it is, or what it may do: names may not hold for all from now on.
+    /// Records that a guest is about to change its IDs or capabilities, so that cached lookups may no longer
+    /// be valid for all guests.
     pub fn mix(&self) {
         self.rights_differ.store(true, Ordering::Relaxed);
         if let Some(session) = &self.session {
@@ -329,15 +334,15 @@ impl FileService {
         }
     }
 
-    /// It has; its deputy is asked.
+    /// Rereads a guest's capabilities from its deputy after a credential change.
     pub fn rights_changed(&self, pid: u32) {
         if let Some(rights) = Rights::of(pid) {
             self.credentials.note(pid, &rights);
         }
     }
 
-    /// A guest has executed a program. The capabilities (effective, permitted, inheritable) that its deputy is to have, if others than before.
-    /// `no_root` is as in [`Rights::after_exec`].
+    /// Updates a guest's capabilities after `execve`. If they changed, returns the effective, permitted and
+    /// inheritable sets for its deputy. `no_root` is as in [`Rights::after_exec`].
     pub fn executes(&self, pid: u32, no_root: bool) -> Option<[u64; 3]> {
         if !self.rights_differ.load(Ordering::Relaxed) {
             return None;
@@ -348,12 +353,13 @@ impl FileService {
         (after != before).then(|| after.sets())
     }
 
-    /// Guests come by forks, and go.
+    /// Returns the table of guests with non-default capabilities, to be updated on fork and exit.
     pub fn unusual(&self) -> &Unusual {
         self.credentials.unusual()
     }
 
-    /// Opens a file, of which a lease may be held for a moment that has nothing to do with the caller.
+    /// Calls `open`. If a non-blocking open fails with `EAGAIN`, retries with the agent's own lease probes
+    /// excluded.
     pub(super) fn open_past_probes<T>(&self, flags: OFlags, open: impl Fn() -> Result<T>) -> Result<T> {
         match (open(), &self.session) {
             (Err(Errno::AGAIN), Some(session)) if flags.contains(OFlags::NONBLOCK) => {
@@ -364,7 +370,7 @@ impl FileService {
     }
 }
 
-/// Requests after which something may not be as it was.
+/// Returns true for requests that may modify files.
 pub(super) fn may_change(opcode: Opcode) -> bool {
     matches!(
         opcode,

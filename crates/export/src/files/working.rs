@@ -1,11 +1,11 @@
 //! Working directories.
 //!
-//! A deputy's is its guest's. The node's kernel asks for permission before it changes one, and the session marks that
-//! request, so that the answer is where the deputy learns of it.
+//! A deputy has the same working directory as its guest. The node's kernel sends an access check before
+//! changing directory; the session flags that request, so that home updates the deputy when it replies.
 //!
-//! A job starts where its shell is, even if no path leads there: the directory was removed, or one above it is closed to its user.
-//! The node's kernel has to walk there all the same. Until the job's program is executed, lookups made in its name are shown
-//! the way ([`Starts`]) that was found from both its ends.
+//! A job starts in its shell's working directory even if no path resolves to it, because it was removed or an
+//! ancestor is not searchable. The node's kernel must still walk a path to it. Until the job's program is
+//! executed, its lookups are therefore answered from a path reconstructed from both ends ([`Starts`]).
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
@@ -21,11 +21,11 @@ use super::decode::Request;
 use super::nodes::{Identity, Node, Pin, open_path, stat_descriptor};
 use super::{FileService, Outcome, Result, proc_path};
 
-/// Keeps a directory within reach that somebody works in.
+/// Guard that keeps a process's working directory reachable.
 #[derive(Debug, Clone)]
 pub struct Occupied(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
 
-/// One name on the way to a working directory.
+/// One component of the path to a working directory.
 #[derive(Debug)]
 struct Step {
     parent: u64,
@@ -34,19 +34,19 @@ struct Step {
     pin: Pin,
 }
 
-/// The end of a way to a working directory.
+/// The trailing components of the path to a working directory.
 #[derive(Debug, Default)]
 struct Way {
     steps: Vec<Step>,
-    /// These names lead elsewhere for everybody else, or nowhere.
+    /// Whether a normal lookup of the path fails or resolves to a different directory.
     is_astray: bool,
 }
 
-/// Ways to the working directories of jobs that are being started, by the job's pid.
+/// Paths to the working directories of starting jobs, by job pid.
 #[derive(Debug, Default)]
 pub struct Starts {
     ways: Mutex<HashMap<u32, Way>>,
-    /// There are some.
+    /// Whether `ways` is non-empty; avoids locking otherwise.
     any: AtomicBool,
 }
 
@@ -55,7 +55,7 @@ impl Starts {
         self.ways.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where a name leads, if it is on the way of the job that asks.
+    /// Resolves `name` if it is on the working directory path of the starting job `pid`.
     pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Node>> {
         if !self.any.load(Ordering::Relaxed) {
             return None;
@@ -69,24 +69,25 @@ impl Starts {
         Some(Arc::clone(&step.node))
     }
 
-    /// Whether what is in a directory is not the same for a job that is being started and for all others.
+    /// Returns true if a starting job sees different entries in `directory` than other processes do.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |way: &Way| way.steps.iter().any(|step| step.parent == directory);
         self.any.load(Ordering::Relaxed) && self.lock().values().any(|way| way.is_astray && leads_on(way))
     }
 
-    /// Whether others do not come to a job's working directory by its path.
+    /// Returns true if a starting job's working directory is not normally reachable by its path.
     pub(super) fn is_astray(&self, pid: u32) -> bool {
         self.lock().get(&pid).is_some_and(|way| way.is_astray)
     }
 }
 
 impl FileService {
-    /// Shows a job that is about to start the way to its working directory. `path` is what the kernel says where that is, or
-    /// was.
+    /// Makes a starting job's working directory reachable for its lookups. `path` is the directory's current
+    /// or former path, as reported by the kernel.
     ///
     /// # Errors
-    /// The errno of what could not be reached from either end.
+    ///
+    /// Returns the errno for a component that is unreachable from both the root and the directory.
     pub fn begin_start(&self, pid: u32, directory: OwnedFd, path: &[u8]) -> std::result::Result<(), i32> {
         let way = self.way_to(directory, path).map_err(Errno::raw_os_error)?;
         let mut ways = self.starts.lock();
@@ -97,7 +98,7 @@ impl FileService {
         Ok(())
     }
 
-    /// The job has started, or will not.
+    /// Removes a job's lookup overrides once it has started or failed to start.
     pub fn end_start(&self, pid: u32) -> Vec<Occupied> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();
@@ -127,7 +128,7 @@ impl FileService {
             .filter(|name| !name.is_empty())
             .map(|name| CString::new(name).map_err(|_| Errno::INVAL))
             .collect::<Result<Vec<_>>>()?;
-        // From above, as far as that goes: what is at index n is the directory that has the name n in it.
+        // Walk down from the root as far as possible. `above[n]` is the directory that contains `names[n]`.
         let root = self.descriptor(ROOT_NODE)?;
         let mut above = vec![open_path(&*root, c".")?];
         for name in &names {
@@ -139,7 +140,7 @@ impl FileService {
         let leads_there = above.len() > names.len()
             && Identity::of(&stat_descriptor(&above[names.len()])?)
                 == Identity::of(&stat_descriptor(&directory)?);
-        // From below, until both meet.
+        // Walk up from the working directory until the two walks meet.
         let mut below = vec![directory];
         let mut index = names.len();
         let meeting = loop {
@@ -158,7 +159,7 @@ impl FileService {
                     }
                     below.push(parent);
                 }
-                // It cannot be asked. What is there by that name is as good as can be known.
+                // `..` is not accessible, so accept the parent that was found by name.
                 (Err(Errno::ACCESS), Some(_)) => break parent_index,
                 (Err(errno), _) => return Err(errno),
             }
@@ -172,7 +173,7 @@ impl FileService {
                 let node = self.nodes.enter(Identity::of(&stat_descriptor(&held)?), None);
                 self.nodes.keep(&node, held);
                 let id = node.id;
-                // It is looked up on the way; until then it has to keep its number.
+                // The node will look this directory up; until then its inode ID must stay the same.
                 way.push(Step {
                     parent: 0,
                     name: CString::default(),
@@ -218,7 +219,7 @@ impl FileService {
                 occupied: Occupied(pin),
             });
         }
-        // The request carries the ids that count; the service has taken them on as its effective ones.
+        // The service has already assumed the request's IDs as its effective ones.
         rustix::fs::accessat(
             rustix::fs::CWD,
             &*proc_path(&*descriptor),

@@ -1,26 +1,28 @@
-//! Write-behind: whether a session may answer writes itself, before home has executed them.
+//! Write-behind: decides whether a session may acknowledge writes before home has executed them.
 //!
-//! A write that home then cannot do is told late: at the next call on the file, at `fsync` or at `close`. So that programs do not
-//! see it later than natively, writes may be behind only where nothing speaks for their failing: on file systems of which it is
-//! known what can go wrong, and while there is far more room than all sessions together can have under way.
+//! If such a write fails, the error is reported late: on the next call on the file, at `fsync` or at `close`.
+//! So that programs do not see errors later than they would natively, write-behind is allowed only where
+//! failure is unlikely: on file systems with known failure modes, and while free space far exceeds what all
+//! sessions can have in flight.
 //!
-//! Such writes are executed in the turn of the thread that reads the link, so everything later from that node waits for them. That
-//! is what makes them visible to whoever hears of them; and it must not hold up others for longer than it takes to copy the data
-//! into home's page cache. A write that took longer (the disk cannot follow, the file system is frozen) is answered at once, without
-//! the leave to go on; writes are then waited for by their callers alone until they are quick again.
+//! These writes run on the thread that reads the link, so all later messages from that node wait for them.
+//! This makes a write visible to any process that learns of it, but must not take longer than a copy into
+//! home's page cache. After a slower write (saturated disk, frozen file system), home replies immediately and
+//! revokes the lease. Writes then block only their own callers until they are fast again.
 //!
-//! The leave needs a local file system of a known kind, at least 1 GiB available, and no quota that can be seen for the file's owner, group or
-//! project. It holds for 2 s and is renewed with writes; a write that took longer than 5 ms ends it for all files.
+//! The write-behind lease requires a local file system of a known type, at least 1 GiB available, and no
+//! detectable quota for the file's owner, group or project. It lasts 2 s and is renewed by writes. A write
+//! that takes longer than 5 ms revokes it for all files.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use super::sys;
 
-/// A write that took so long, and waited for something, was not a copy into the page cache.
+/// A write that blocked and took at least this long was more than a copy into the page cache.
 const SLOW: Duration = Duration::from_millis(5);
 
-/// When a write began.
+/// A timer that detects slow writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Began {
     time: Instant,
@@ -28,7 +30,7 @@ pub struct Began {
 }
 
 impl Began {
-    /// It begins now, in this thread.
+    /// Starts timing a write on the calling thread.
     pub fn now() -> Self {
         Self {
             time: Instant::now(),
@@ -36,19 +38,21 @@ impl Began {
         }
     }
 
-    /// Whether it has waited for the disk. Where others had the processor, nothing was slow.
+    /// Returns true if the write was slow and blocked on the disk. A delay due only to preemption does not
+    /// count.
     pub fn was_slow(&self) -> bool {
         self.time.elapsed() >= SLOW && sys::waits() != self.waits
     }
 }
 
-/// Room that there has to be, in bytes. A session has at most 16 MiB under way.
+/// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
 const ROOM_BYTES_MIN: u64 = 1 << 30;
 
-/// Blocks have to be as large as this, in bytes, so that the largest file is larger than any for which sessions use this.
+/// Minimum block size in bytes. It ensures that the file system's maximum file size exceeds any size for
+/// which sessions use write-behind.
 const BLOCK_BYTES_MIN: i64 = 4096;
 
-/// Whether a write to this file is as good as done.
+/// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.
 pub fn is_ample(file: impl AsFd) -> bool {
     let Ok(figures) = rustix::fs::fstatfs(&file) else {
         return false;
@@ -59,7 +63,8 @@ pub fn is_ample(file: impl AsFd) -> bool {
         && !sys::has_quota(file.as_fd())
 }
 
-/// File systems of this machine, by the magic numbers of `statfs`: ext, XFS, btrfs, tmpfs, overlay, F2FS, ZFS, bcachefs.
+/// Returns true for the `statfs` magic numbers of known local file systems: ext, XFS, btrfs, tmpfs, overlay,
+/// F2FS, ZFS, bcachefs.
 fn is_known(kind: u32) -> bool {
     matches!(
         kind,

@@ -1,17 +1,19 @@
-//! Files beside one that is opened. Whoever reads the files of a directory in turn, or a compiler its headers, finds those that follow
-//! open, with what is in them, before he asks.
+//! Prefetches the files that follow an opened file in its directory. A program that reads files sequentially,
+//! such as a compiler reading headers, finds the next ones already open and their contents on the node.
 //!
-//! Programs go through a directory as it is listed, in which order files are numbered, or by name, as shells expand patterns. The order in which
-//! one file closely follows the last one is taken. How many go ahead is bounded by what is used of them: a question about a file that follows all
-//! that were told says that those were read, and the next time it is twice as many. A question about another one halves it. Directories that are opened
-//! after others have been read in turn bring their first files at once. Where a directory ends, the one beside it goes on, if the one before was read, too: so
-//! does whoever searches a tree.
+//! Programs traverse a directory either in listing order, which is also inode ID order, or in name order, as
+//! in shell globs. The prefetcher uses whichever order puts the opened file closely after the previous one.
 //!
-//! The node says which of them a program has opened ([`FileService::opened_beside`]). Those are noted as if the program had asked, so that its next
-//! start on a new node has them at once.
+//! The window adapts to use. A request for a file just past the prefetched ones implies that they were read,
+//! and doubles the window; any other request halves it. Once sequential reading is established, opening a
+//! directory immediately prefetches its first files. At the end of a directory, prefetch continues in the
+//! next sibling if the previous sibling was also read, as in a tree search.
 //!
-//! Of a directory with few files all go ahead when the second is opened: a program that reads its own in an order of its own, such as
-//! those of a locale, needs most of them.
+//! The node reports which prefetched files were opened ([`FileService::opened_beside`]). They are added to
+//! the program's trace, so that its next start on a new node gets them immediately.
+//!
+//! In a small directory, opening a second file prefetches all files: a program that reads its data files,
+//! such as a locale's, in an arbitrary order needs most of them.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -31,83 +33,87 @@ use crate::files::decode::Request;
 use crate::files::nodes::stat_descriptor;
 use crate::files::{FileService, READING};
 
-/// Files that go ahead at first, and at most.
+/// Initial prefetch window, in files. It grows up to `FILES_MAX`.
 const FILES_MIN: usize = 8;
 const FILES_MAX: usize = 256;
 
-/// A directory with no more than this has few.
+/// Maximum number of entries in a directory that is prefetched completely.
 const FEW: usize = 32;
 
-/// A file follows another one if there are fewer than so many between them: a program may want only those of one kind.
+/// Maximum distance between two files that still counts as sequential, since a program may read only files of
+/// one type.
 const BETWEEN_MAX: usize = 16;
 
-/// So many were used before a directory brings files when it is opened.
+/// Window size from which opening a directory prefetches its files.
 const FILES_SURE: usize = 32;
 
-/// Largest file that goes ahead.
+/// Maximum size of a prefetched file.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// Most bytes that go ahead at a time, but for the last file.
+/// Byte limit per prefetch round; the last file may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Most files of a directory that are looked at.
+/// Maximum number of entries considered per directory.
 const WITHIN_MAX: usize = 4096;
 
-/// Most files that went ahead and are remembered for whoever opens them.
+/// Maximum number of prefetched files that are tracked until a guest opens them.
 const UNUSED_MAX: usize = 8192;
 
-/// How a program goes through a directory.
+/// The order in which a program traverses a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Order {
-    /// As it is listed.
+    /// `readdir` order.
     #[default]
     Listed,
-    /// As a shell sorts it.
+    /// Sorted by name, as in a shell glob.
     Named,
 }
 
-/// How a session's guests read files.
+/// Per-session state for detecting sequential opens of files.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
-    /// How many files were last worth sending, and in which order.
+    /// Current prefetch window, in files.
     window: usize,
     order: Order,
-    /// The last file of a directory that was asked for or sent, and when.
+    /// For each directory, the last file requested or prefetched, and the time.
     directories: HashMap<u64, (u64, Instant)>,
-    /// The last of all, with its directory.
+    /// The most recent (directory, file) pair across all directories.
     latest: Option<(u64, u64)>,
-    /// Directories of which more than one file was asked for.
+    /// Directories from which more than one file was requested.
     several: HashSet<u64>,
-    /// What went ahead, and nobody is known to have opened.
+    /// Prefetched files that no guest is known to have opened.
     unused: HashMap<u64, Sent>,
-    /// Files among those that could not: an empty one, or a large one. To open them says nothing.
+    /// Files in the window that were not prefetched, such as empty or large ones. Opening them does not
+    /// affect the window.
     skipped: HashSet<u64>,
 }
 
-/// A file that went ahead.
+/// A prefetched file.
 #[derive(Debug)]
 struct Sent {
-    /// Who was reading files beside it.
+    /// The program whose open triggered the prefetch.
     program: Program,
     path: Program,
     pieces: u32,
 }
 
 impl Reading {
-    /// The last file of a directory that was asked for or sent, if that is worth comparing with this one.
+    /// Returns the last file requested or prefetched in `directory`, unless that was too long ago or `file`
+    /// was skipped.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
         let (last, since) = *self.directories.get(&directory)?;
         let is_recent = now.duration_since(since) < AGAIN;
         (is_recent && !self.skipped.contains(&file)).then_some(last)
     }
 
-    /// Whether files of a directory were asked for or sent lately.
+    /// Returns true if files in `directory` were recently requested or prefetched.
     fn is_read(&self, directory: u64, now: Instant) -> bool {
         let last = self.directories.get(&directory);
         last.is_some_and(|(_, since)| now.duration_since(*since) < AGAIN)
     }
 
-    /// A file was opened, and home was asked; `follows` is the order in which it follows the [last](Self::last) one, if in any. How many that follow it are to go ahead.
+    /// Records an open request and returns the number of files to prefetch. `follows` is the order, if any,
+    /// in which the file follows the [last](Self::last) one.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= LATELY_MAX {
             self.directories
@@ -135,7 +141,7 @@ impl Reading {
         }
     }
 
-    /// Whether this is the second file of a directory that home is asked for. To be called before that is noted.
+    /// Returns true for the second open request in a directory. Call before recording the request.
     fn is_second(&mut self, directory: u64) -> bool {
         if self.several.len() >= LATELY_MAX {
             self.several.clear();
@@ -147,7 +153,7 @@ impl Reading {
         self.window >= FILES_SURE
     }
 
-    /// A file went ahead.
+    /// Records a prefetched file.
     fn expect(&mut self, node: u64, sent: Sent) {
         if self.unused.len() >= UNUSED_MAX {
             self.unused.clear();
@@ -155,7 +161,7 @@ impl Reading {
         self.unused.insert(node, sent);
     }
 
-    /// A file did not go with those around it.
+    /// Records a file in the window that was not prefetched.
     fn skip(&mut self, node: u64) {
         if self.skipped.len() >= UNUSED_MAX {
             self.skipped.clear();
@@ -163,7 +169,7 @@ impl Reading {
         self.skipped.insert(node);
     }
 
-    /// These went ahead, up to this one.
+    /// Records that the files of `directory` up to `last` have been sent.
     fn sent(&mut self, directory: u64, last: u64, now: Instant) {
         self.directories.insert(directory, (last, now));
         self.latest = Some((directory, last));
@@ -171,10 +177,12 @@ impl Reading {
 }
 
 impl FileService {
-    /// Before a request is answered that opens a file to read it, or a directory: what will be opened next, as it seems. `send` is given that.
+    /// Prefetches the files likely to be opened next and passes them to `send`. Call before replying to a
+    /// read-only open of a file or directory.
     ///
     /// # Errors
-    /// Those of `send`.
+    ///
+    /// Propagates errors from `send`.
     pub fn beside_early<E>(
         &self,
         program: Option<&Program>,
@@ -236,8 +244,8 @@ impl FileService {
         }
     }
 
-    /// Sends up to `count` files of a directory after this one, and of directories beside it; if there is none, from the first on, and the names there
-    /// if they have not been sent.
+    /// Prefetches up to `count` files that follow `after`, continuing into sibling directories. If `after` is
+    /// 0, starts at the first file and also sends the listing if needed.
     fn send_beside<E>(
         &self,
         program: Option<&Program>,
@@ -245,7 +253,7 @@ impl FileService {
         (mut after, mut count): (u64, usize),
         mut send: impl FnMut(Answers) -> Result<(), E>,
     ) -> Result<(), E> {
-        // Who watches files would see them opened.
+        // A guest's `inotify` watch would see the opens.
         if count == 0 || self.guests_see(READING) {
             return Ok(());
         }
@@ -273,7 +281,7 @@ impl FileService {
         round.finish(send)
     }
 
-    /// The part of one directory. How many files were looked at.
+    /// Prefetches files from one directory. Returns the number of files considered.
     fn send_files<E>(
         &self,
         round: &mut Round<'_>,
@@ -313,7 +321,8 @@ impl FileService {
         Ok(looked)
     }
 
-    /// Whether a file is the first in its directory, and the one before was the last in another, on the way through a tree.
+    /// Returns true if a tree walk has moved from the last file of one directory to the first file of
+    /// another.
     fn goes_on(&self, (before, last): (u64, u64), (directory, file): (u64, u64)) -> bool {
         let files = |directory| self.within_in_order(directory, libc::S_IFREG);
         before != directory
@@ -322,7 +331,7 @@ impl FileService {
             && files(before).last().is_some_and(|(node, _)| *node == last)
     }
 
-    /// The directory that follows one beside it, if files of the one before it have been read as well.
+    /// Returns the next sibling directory, if files in the previous sibling were also read.
     fn next_directory(&self, directory: u64) -> Option<u64> {
         let parent = self.nodes.get(directory).ok()?.parent()?;
         let all = self.within_in_order(parent, libc::S_IFDIR);
@@ -332,7 +341,7 @@ impl FileService {
         all.get(at + 1).filter(|_| was_read).map(|(node, _)| *node)
     }
 
-    /// What of one kind was found in a directory, in the order in which files are read.
+    /// Returns a directory's known entries of type `kind`, in the detected traversal order.
     pub(super) fn within_in_order(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
         let mut all = self.within(directory, kind);
         let order = lock(&self.early.beside).order;
@@ -340,7 +349,7 @@ impl FileService {
         all
     }
 
-    /// What of one kind was found in a directory, with names.
+    /// Returns the IDs and names of a directory's known entries of type `kind`.
     fn within(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
         let mut within = self.nodes.within(directory, WITHIN_MAX);
         within.retain(|node| node.identity.kind == kind);
@@ -350,7 +359,8 @@ impl FileService {
             .collect()
     }
 
-    /// Guests have opened these files without asking home. Those that went ahead are noted as opened and read by their programs.
+    /// Handles the node's report of files opened from its cache. Prefetched ones are added to their programs'
+    /// traces as opened and read.
     pub fn opened_beside(&self, nodes: &[u64]) {
         let mut reading = lock(&self.early.beside);
         let mut traces = lock(&TRACES);
@@ -373,7 +383,7 @@ impl Order {
     }
 }
 
-/// In which order a file closely follows another one, if in any; the one in use is tried first.
+/// Returns the order, if any, in which `file` closely follows `last`. Tries `used` first.
 fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> Option<Order> {
     let find = |wanted| files.iter().find(|(node, _)| *node == wanted);
     let (last, file) = (find(last)?, find(file)?);
@@ -389,8 +399,8 @@ fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> O
 }
 
 impl Round<'_> {
-    /// Opens a file for whoever will ask, and has its contents fetched if they do not go with that. Its path and how many pieces it has, if
-    /// that was done.
+    /// Opens a file speculatively and has the node fetch any contents not included in the reply. On success,
+    /// returns the file's path and chunk count.
     fn beside(&mut self, node: u64) -> Option<(Program, u32)> {
         let size = self.files.descriptor(node).and_then(|way| stat_descriptor(&*way));
         let Ok(size @ 1..=FILE_BYTES_MAX) = size.map(|stat| stat.stx_size) else {
@@ -401,9 +411,10 @@ impl Round<'_> {
         if end > 1 {
             self.push([node, 0], &Item::Pieces { node, first: 1, end });
         }
-        // As long as it is open, there is a way to it.
+        // The inode has a cached descriptor while the file is open.
         let path = self.files.path_of(node);
-        // What nobody uses is not held open, so that it is in nobody's way. It is opened again when it is read.
+        // Suspend the handle so that an unused open file does not affect other processes. It is reopened on
+        // the first read.
         let _ = self.files.rest(handle, node);
         Some((path?, end))
     }
@@ -427,9 +438,9 @@ mod tests {
             told.push(count);
         }
         assert_eq!(told, [0, 8, 16, 32, 64, 128, 256]);
-        // Another directory is read as the first one was.
+        // A new directory inherits the window.
         assert_eq!(reading.opened(2, 5000, now, None), 256);
-        // Who jumps about gets less, and then nothing.
+        // Random access shrinks the window until prefetch stops.
         let back: Vec<_> = (0..6).map(|_| reading.opened(1, 3, now, None)).collect();
         assert_eq!((back, reading.window), (vec![0; 6], 4));
         assert_eq!(reading.opened(3, 9000, now, None), 0);

@@ -1,4 +1,4 @@
-//! What programs have asked is kept in a file, so that another agent knows it as well.
+//! Persists programs' request traces to a file for later agents.
 
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -8,24 +8,25 @@ use serde::{Deserialize, Serialize};
 
 use super::traces::{Ask, Program, Traces};
 
-/// Version of what is in the file. What has another one is not read.
+/// Format version of the trace file. Files with another version are ignored.
 const VERSION: u32 = 1;
 
-/// Most bytes of the file.
+/// Maximum size of the trace file.
 const BYTES_MAX: u64 = 32 << 20;
 
-/// The whole file.
+/// Contents of the trace file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Kept {
     version: u32,
-    /// By when they were executed, the last one last.
+    /// Programs and their traces, least recently executed first.
     programs: Vec<(Box<[u8]>, Vec<Ask>)>,
 }
 
-/// Reads the file. Whatever is in it is no more than what may be asked.
+/// Loads the trace file. Its contents are only hints about future requests.
 ///
 /// # Errors
-/// It cannot be read, or makes no sense.
+///
+/// Fails if the file is unreadable or malformed.
 pub fn read(path: &Path) -> io::Result<Traces> {
     let mut traces = Traces::default();
     match std::fs::metadata(path) {
@@ -49,10 +50,11 @@ pub fn read(path: &Path) -> io::Result<Traces> {
     Ok(traces)
 }
 
-/// Writes the file, all of it or nothing.
+/// Writes the trace file atomically.
 ///
 /// # Errors
-/// It cannot be written.
+///
+/// Fails if the file cannot be written.
 pub fn write(path: &Path, traces: &Traces) -> io::Result<()> {
     let programs = traces.all();
     let kept = Kept {

@@ -1,29 +1,33 @@
-//! Answers to what a node has not asked yet, but is going to: what a program has asked before, on whatever node, or what can be
-//! seen to be needed to start it ([`program`]). They are put together in a [`round`].
+//! Prefetch: sends replies to requests that a node is expected to make. Predictions come from a program's
+//! earlier requests on any node, or from its executable ([`program`]). Replies are assembled in a [`round`].
 //!
-//! Each answer is that of an ordinary request, made in the service's own name; so all that holds of those holds of it: what is looked up is
-//! counted, what is open is open, what is said to be valid is watched. Only what is valid until further notice is sent. What of it the node
-//! does not use it gives back.
+//! Each prefetched reply comes from an ordinary request executed with the service's credentials, so the usual
+//! invariants hold: lookups are counted, handles are open, and cacheable inodes are watched. Only replies
+//! that stay valid until invalidated are sent. The node releases those it does not use.
 //!
-//! The session's own changes are told to nobody at its node. The node takes care of those that it knows of; if one is executed while
-//! answers are put together, what they are about is said to have changed, right behind them.
+//! A node gets no invalidations for its own changes, and accounts for them itself. If such a change runs
+//! while a batch is being assembled, the batch is directly followed by invalidations for the inodes it
+//! covers.
 //!
-//! What brings answers ahead:
+//! Triggers:
 //!
-//! * A program that is about to be executed brings what it asked the last time, on whatever node: names (also missing ones), links, open files,
-//!   listings, and the pieces it read. This is noted by the program's path for each `execve` and kept in a file (`files.asked`), which holds
-//!   paths and questions and no answers. Of a program that nobody has run yet, its ELF file says interpreter, libraries and the loader's cache.
-//! * A job brings the names on the way to its working directory. A link that is looked up brings its target and the names on the way there; a
-//!   listing brings the targets of its links, unless reading them would change their time of access.
-//! * A name that is looked up brings all names in its directory, with attributes if there are not more than 192. A name changed in the last two
-//!   seconds comes without attributes, because reading these may mean opening the file, which a watcher would see. The list also answers for
-//!   every missing name.
-//! * Whoever asks the same of several files in a directory (access lists, extended attributes, link targets, times of birth) gets it for all
-//!   files there that the node knows ([`siblings`]).
-//! * Whoever opens files of a directory in turn finds those that follow open, with their contents ([`beside`]).
-//! * Whoever goes through a tree of directories finds those that follow listed ([`walk`]).
+//! * Executing a program replays its earlier requests on any node: lookups (including negative ones),
+//!   symlinks, opens, listings and the chunks it read. Traces are recorded by program path for each `execve`
+//!   and persisted in a file (`files.asked`), which holds paths and requests but no results. For a program
+//!   without a trace, the interpreter, libraries and loader cache are derived from its ELF file.
+//! * Starting a job prefetches the path to its working directory. Looking up a symlink prefetches its target
+//!   and the path to it. A listing prefetches the targets of its symlinks, unless reading them would update
+//!   their atime.
+//! * A lookup prefetches the listing of its directory, with attributes if there are at most 192 entries.
+//!   Entries changed in the last two seconds have no attributes, because getting them may require an open
+//!   that a watcher would see. The listing also answers all negative lookups.
+//! * Repeating a query (ACLs, xattrs, symlink targets, birth times) on several files in a directory
+//!   prefetches it for all files there that the node knows ([`siblings`]).
+//! * Opening a directory's files sequentially prefetches the following files and their contents ([`beside`]).
+//! * Walking a tree prefetches the listings of the following directories ([`walk`]).
 //!
-//! Answers go before the reply to the request that caused them, so whoever gets that reply finds them.
+//! Prefetched replies precede the reply to the triggering request, so they are in place when the caller
+//! continues.
 
 mod beside;
 mod kept;
@@ -59,25 +63,25 @@ use round::{Round, together};
 pub use traces::Program;
 use traces::{Ask, Traces, What};
 
-/// A payload is sent when it has this much.
+/// Payload size at which a prefetch batch is sent.
 const PAYLOAD_BYTES: usize = 12 << 10;
 
-/// Between two times at which answers for the same program go to a session.
+/// Minimum interval between prefetches of the same program or directory to one session.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Programs for which answers have gone to a session lately.
+/// Maximum size of each per-session table of recently prefetched programs or directories.
 const LATELY_MAX: usize = 1 << 14;
 
-/// Files that a session has opened, and for which program.
+/// Maximum number of files per session whose opening program is tracked.
 const OPENED_MAX: usize = 4096;
 
-/// Names on a path.
+/// Maximum number of path components.
 const DEPTH_MAX: usize = 64;
 
-/// Longest path.
+/// Maximum path length.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Flags of an open that others may share.
+/// Open flags that still allow a handle to be shared between callers.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
@@ -86,26 +90,29 @@ const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .bits()
     | OPEN_FOR_EXECUTION;
 
-/// What all sessions have asked.
+/// Request traces, shared by all sessions.
 static TRACES: LazyLock<Mutex<Traces>> = LazyLock::new(Mutex::default);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Learns what programs have asked of an earlier agent, which kept it in this file.
+/// Loads the request traces that an earlier agent saved at `path`.
 ///
 /// # Errors
-/// The file cannot be read, or makes no sense.
+///
+/// Fails if the file is unreadable or malformed.
 pub fn recall(path: &Path) -> io::Result<()> {
     *lock(&TRACES) = kept::read(path)?;
     Ok(())
 }
 
-/// Keeps it for a later one, if there is anything new since `known` additions, and says how many there have been.
+/// Saves the request traces for later agents, unless the addition count still equals `known`. Returns the
+/// current count.
 ///
 /// # Errors
-/// The file cannot be written.
+///
+/// Fails if the file cannot be written.
 pub fn keep(path: &Path, known: u64) -> io::Result<u64> {
     let traces = lock(&TRACES);
     let additions = traces.additions;
@@ -115,43 +122,44 @@ pub fn keep(path: &Path, known: u64) -> io::Result<u64> {
     }
 }
 
-/// How generous a session is.
+/// A session's prefetch budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Generosity {
-    /// Most answers for one program; 0: none at all.
+    /// Maximum number of prefetched replies per program; 0 disables prefetch.
     pub answers_max: usize,
-    /// Most bytes of them.
+    /// Maximum total size of the prefetched replies per program.
     pub bytes_max: usize,
 }
 
 impl Generosity {
-    /// Nothing is sent that was not asked for.
+    /// Disables prefetch.
     pub const NONE: Self = Self {
         answers_max: 0,
         bytes_max: 0,
     };
 }
 
-/// A session's part.
+/// Per-session prefetch state.
 #[derive(Debug)]
 pub struct Early {
     generosity: Generosity,
-    /// What is asked of some files of a directory is answered for all, also where nothing else is answered early.
+    /// Whether a query on some files of a directory is prefetched for all of them, even if other prefetch is
+    /// disabled.
     siblings: bool,
-    /// For which programs answers have been sent, and when.
+    /// Time of the last prefetch for each program.
     lately: Mutex<HashMap<Program, Instant>>,
     /// Directories whose listings have been sent, and when.
     listed: Mutex<HashMap<u64, Instant>>,
     asked: Mutex<siblings::Asked>,
     beside: Mutex<beside::Reading>,
     walk: Mutex<walk::Walk>,
-    /// Which program has opened a node last.
+    /// The program that most recently opened each inode.
     opened: Mutex<HashMap<u64, Program>>,
     changes: Changes,
 }
 
 impl Early {
-    /// Nothing has been asked yet.
+    /// Creates empty prefetch state.
     pub fn new(generosity: Generosity, siblings: bool) -> Self {
         Self {
             generosity,
@@ -170,7 +178,7 @@ impl Early {
         self.generosity.answers_max == 0
     }
 
-    /// Whether the names in a directory have been told, however long ago. From now on they have.
+    /// Returns true if the directory's listing was ever sent, and marks it as sent.
     fn is_listed(&self, directory: u64) -> bool {
         let mut listed = lock(&self.listed);
         if listed.contains_key(&directory) {
@@ -184,14 +192,14 @@ impl Early {
     }
 }
 
-/// Changes that the session's own requests make.
+/// Counts the session's own modifying requests.
 #[derive(Debug, Default)]
 struct Changes {
     begun: AtomicU64,
     ended: AtomicU64,
 }
 
-/// While it lives, a request changes something.
+/// Guard held while a modifying request executes.
 #[derive(Debug)]
 pub struct Changing<'a>(&'a Changes);
 
@@ -202,31 +210,31 @@ impl Drop for Changing<'_> {
 }
 
 impl Changes {
-    /// How many there have been, if none is being made.
+    /// Returns the number of completed modifications, or `None` while one is in progress.
     fn settled(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::SeqCst);
         (self.begun.load(Ordering::SeqCst) == ended).then_some(ended)
     }
 }
 
-/// Answers that can be sent.
+/// A batch of prefetched replies.
 #[derive(Debug)]
 pub struct Answers {
-    /// As [`prefetch`] has it.
+    /// The replies, in the [`prefetch`] wire format.
     pub payload: Vec<u8>,
     begun: Option<Begun>,
     changes: u64,
-    /// Whom they are about.
+    /// The inodes that the batch covers.
     nodes: HashSet<u64>,
 }
 
 impl FileService {
-    /// Whether anything is answered early.
+    /// Returns true if prefetch is enabled.
     pub(super) fn is_early(&self) -> bool {
         !self.early.is_off()
     }
 
-    /// A request that changes something is about to be executed, if it is one.
+    /// Returns a guard to hold during execution if the request modifies files.
     pub(super) fn changing(&self, opcode: Opcode, request: &Request<'_>) -> Option<Changing<'_>> {
         if self.early.is_off() || !changes(opcode, request) {
             return None;
@@ -235,7 +243,7 @@ impl FileService {
         Some(Changing(&self.early.changes))
     }
 
-    /// A program that a request opens to execute it, as it has been answered.
+    /// Returns the program's path if `request` is an open for `execve` and `reply` reports success.
     pub fn executed(&self, request: &[u8], reply: &[u8]) -> Option<Program> {
         if self.early.is_off()
             || ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0)
@@ -248,7 +256,8 @@ impl FileService {
         (flags & OPEN_FOR_EXECUTION != 0).then(|| self.path_of(request.header.node))?
     }
 
-    /// Remembers what has been asked for a program, if it was anything that another node may ask as well. Who reads ahead asks for none.
+    /// Adds a request to the program's trace if it can be replayed for other nodes. Read-ahead has no
+    /// `program`, and is attributed to the program that opened the file.
     pub fn note_asked(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
         if self.early.is_off() {
             return;
@@ -269,7 +278,7 @@ impl FileService {
             opened.insert(node, Arc::clone(program));
         }
         trace!("{} asks {ask:?}", String::from_utf8_lossy(program));
-        // By pieces, so that each is one question however it is asked for.
+        // Record each chunk separately, so that trace entries do not depend on read sizes.
         match ask.what {
             What::Pieces(first, end) => {
                 let mut traces = lock(&TRACES);
@@ -283,7 +292,7 @@ impl FileService {
         }
     }
 
-    /// What a request has asked, by path.
+    /// Converts a request to a path-based trace entry.
     fn ask_of(&self, request: &[u8], reply: &[u8]) -> Option<Ask> {
         let mut request = Request::new(request).ok()?;
         let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
@@ -340,7 +349,7 @@ impl FileService {
         Some(Ask { path, what })
     }
 
-    /// Where a node is, if a way to it is at hand.
+    /// Returns an inode's absolute path, if it has a cached descriptor.
     fn path_of(&self, node: u64) -> Option<Program> {
         let way = self.nodes.get(node).ok()?.resident()?;
         let path = rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(&*way), Vec::new()).ok()?;
@@ -348,10 +357,12 @@ impl FileService {
         (path.starts_with(b"/") && path.len() < PATH_BYTES_MAX).then(|| path.into())
     }
 
-    /// Answers all that a program is going to ask, as it seems, unless that has just been done. `send` is given them.
+    /// Prefetches replies to a program's expected requests and passes them to `send`, unless that was done
+    /// recently.
     ///
     /// # Errors
-    /// Those of `send`.
+    ///
+    /// Propagates errors from `send`.
     pub fn answer_early<E>(
         &self,
         program: &Program,
@@ -362,7 +373,7 @@ impl FileService {
         }
         let mut asks = lock(&TRACES).of(program);
         if asks.is_empty() {
-            // What is used of this nobody will ask, so it is remembered now.
+            // Record the predictions now: requests satisfied by prefetch never reach home.
             let needed = program::asks(program);
             let mut traces = lock(&TRACES);
             needed.into_iter().for_each(|ask| traces.add(program, ask));
@@ -412,11 +423,12 @@ impl FileService {
                 .is_ok_and(|node| node.identity.kind == libc::S_IFLNK)
     }
 
-    /// After a name has been looked up, or a directory made: says where the link leads that was found, what else is in its directory, and what is in
-    /// the one that was found, unless it has just done so. `send` is given that.
+    /// Prefetches after a lookup or `mkdir`: the parent's listing, and the target or listing of the symlink
+    /// or directory found. Skips recently sent items and passes the rest to `send`.
     ///
     /// # Errors
-    /// Those of `send`.
+    ///
+    /// Propagates errors from `send`.
     pub fn list_early<E>(
         &self,
         program: Option<&Program>,
@@ -443,12 +455,12 @@ impl FileService {
             && is_due(&self.early.listed, found)
             && let Some(mut round) = Round::new(self)
         {
-            // What is told now nobody asks, and is not remembered for that.
+            // Record the link in the trace now, since the node will not request it.
             note(found, What::Link);
             round.follow(header.node, found);
             round.finish(&mut send)?;
         }
-        // In what has just been made there is nothing, which the reply has said.
+        // A new directory is empty, as the reply already states.
         let found = if opcode == Some(Opcode::Lookup) { found } else { 0 };
         for node in [header.node, found] {
             let is_directory = || self.nodes.get(node).is_ok_and(|node| node.is_directory());
@@ -467,10 +479,12 @@ impl FileService {
         Ok(())
     }
 
-    /// Before a job is begun: what the names on the way to its directory are, if that is where they lead. `send` is given that.
+    /// Prefetches the lookups along the path to a new job's working directory, if the path resolves to it,
+    /// and passes them to `send`.
     ///
     /// # Errors
-    /// Those of `send`.
+    ///
+    /// Propagates errors from `send`.
     pub fn name_early<E>(
         &self,
         (pid, path): (u32, &[u8]),
@@ -486,7 +500,7 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Appends what follows answers at once.
+    /// Appends the invalidations that must directly follow a prefetch batch.
     pub fn behind_early(&self, answers: &Answers, payload: &mut Vec<u8>) {
         if let (Some(session), Some(begun)) = (&self.session, answers.begun) {
             session.trailer(begun, None, payload);
@@ -503,14 +517,14 @@ impl FileService {
     }
 }
 
-/// Forgets what is long ago, if there is much.
+/// Removes expired entries if the table is full.
 fn make_room<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
     if lately.len() >= LATELY_MAX {
         lately.retain(|_, when| when.elapsed() < AGAIN);
     }
 }
 
-/// Whether something has not been done lately; it is being done now.
+/// Returns true if `what` has not been prefetched recently, and then records the current time for it.
 fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
     let mut lately = lock(lately);
     make_room(&mut lately);
@@ -541,7 +555,7 @@ impl Answers {
     }
 }
 
-/// Requests after which something is not as it was, and of which the node is told nothing but the reply.
+/// Returns true for modifying requests, for which the requesting node gets a reply but no invalidation.
 fn changes(opcode: Opcode, request: &Request<'_>) -> bool {
     match opcode {
         Opcode::Open => {

@@ -1,7 +1,7 @@
-//! What it takes to start a program that nobody has started yet, as far as its file says: its interpreter, and the libraries that the
-//! loader will look for, where it will look for them.
+//! Predicts the startup requests of a program without a trace from its ELF file: the interpreter, the
+//! libraries, and the paths that the loader will search.
 //!
-//! What is found is a guess at what will be asked. Whatever is in the files, no more comes of it than answers that nobody wants.
+//! The result is only a guess. Whatever the files contain, the worst outcome is useless prefetching.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
@@ -17,37 +17,37 @@ use object::{LittleEndian, ReadCache, ReadRef, elf};
 use super::DEPTH_MAX;
 use super::traces::{Ask, What};
 
-/// What the loader looks at first.
+/// The first file that the dynamic loader checks.
 const PRELOADED: &[u8] = b"/etc/ld.so.preload";
 
-/// Where it finds libraries by name.
+/// The dynamic loader's cache of library paths.
 const CACHE: &[u8] = b"/etc/ld.so.cache";
 
-/// Most bytes of that.
+/// Maximum size of a loader cache that is parsed.
 const CACHE_BYTES_MAX: u64 = 4 << 20;
 
-/// Where it looks if it finds nothing there.
+/// Directories that the loader searches after a cache miss.
 const DIRECTORIES: [&[u8]; 4] = [b"/lib", b"/usr/lib", b"/lib64", b"/usr/lib64"];
 
-/// Libraries of one program.
+/// Maximum number of libraries per program.
 const LIBRARIES_MAX: usize = 64;
 
-/// Most bytes of a dynamic section, of 16 for an entry.
+/// Maximum size of a dynamic section, at 16 bytes per entry.
 const DYNAMIC_BYTES_MAX: u64 = 64 << 10;
 
-/// A file of no more than this will be needed whole, as it seems; of a larger one that much.
+/// Number of bytes prefetched from the start of each file.
 const WANTED_BYTES: u64 = 2 << 20;
 
-/// What an ELF file says of what it needs.
+/// The dependencies declared by an ELF file.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Needs {
     interpreter: Option<Vec<u8>>,
     libraries: Vec<Vec<u8>>,
-    /// Where they are looked for.
+    /// Library search path, from `DT_RUNPATH` and `DT_RPATH`.
     directories: Vec<Vec<u8>>,
 }
 
-/// What the start of a program will ask.
+/// Predicts the file requests made when `program` starts.
 pub fn asks(program: &[u8]) -> Vec<Ask> {
     let mut asks = Asks::default();
     let Some(needs) = needs(program) else {
@@ -92,7 +92,7 @@ pub fn asks(program: &[u8]) -> Vec<Ask> {
     asks.list
 }
 
-/// Questions, each once.
+/// An ordered list of requests without duplicates.
 #[derive(Debug, Default)]
 struct Asks {
     list: Vec<Ask>,
@@ -110,7 +110,7 @@ impl Asks {
         }
     }
 
-    /// The way to a file, through links, and the opening of it. Its path without links, if it is there.
+    /// Adds the requests to resolve, open and read a file. Returns its canonical path if it exists.
     fn file(&mut self, path: &[u8], executes: bool) -> Option<Vec<u8>> {
         let canonical = self.way(path)?;
         self.add(&canonical, What::Open { executes });
@@ -118,7 +118,7 @@ impl Asks {
         Some(canonical)
     }
 
-    /// The names on the way to a path, and the links.
+    /// Adds the lookups and symlink reads that resolve `path`, and returns the canonical path.
     fn way(&mut self, path: &[u8]) -> Option<Vec<u8>> {
         let mut done = Vec::new();
         let mut left: VecDeque<Vec<u8>> = names(path).collect();
@@ -176,7 +176,7 @@ fn names(path: &[u8]) -> impl DoubleEndedIterator<Item = Vec<u8>> {
         .map(<[u8]>::to_vec)
 }
 
-/// Where the loader will find a library.
+/// Returns the path at which the loader will find a library.
 fn find(
     library: &[u8],
     directories: &[Vec<u8>],
@@ -199,9 +199,9 @@ fn find(
     cached.or_else(|| DIRECTORIES.into_iter().map(within).find(is_there))
 }
 
-/// What a file needs; `None` if it is not one that can be executed here.
+/// Parses a file's dependencies. Returns `None` unless it is a supported ELF file.
 fn needs(path: &[u8]) -> Option<Needs> {
-    // A guest may have named anything: a FIFO, at which opening waits, or a device.
+    // The path comes from a guest and may be a device, or a FIFO that blocks on open.
     let open = || {
         let mut options = File::options();
         options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY);
@@ -274,7 +274,7 @@ fn needs(path: &[u8]) -> Option<Needs> {
     Some(needs)
 }
 
-/// A directory of a list, with `$ORIGIN` replaced.
+/// Expands a leading `$ORIGIN` in a search path entry.
 fn origin(directory: &[u8], origin: &[u8]) -> Vec<u8> {
     for token in [&b"$ORIGIN"[..], b"${ORIGIN}"] {
         if let Some(rest) = directory.strip_prefix(token) {
@@ -284,8 +284,10 @@ fn origin(directory: &[u8], origin: &[u8]) -> Vec<u8> {
     directory.to_vec()
 }
 
-/// The first path of each library in the loader's cache (`glibc-ld.so.cache1.1`: a head of 48 bytes, whose third word of 32 bits behind
-/// the 20 of the name and version says how many entries there are; entries of 24 bytes: flags, name and path as offsets in the file, and more).
+/// Reads the first path of each library from the loader's cache.
+///
+/// The `glibc-ld.so.cache1.1` format has a 48-byte header, in which a 32-bit entry count follows the 20-byte
+/// magic and version. Each 24-byte entry starts with flags and the file offsets of the name and path.
 fn read_cache() -> Option<HashMap<Vec<u8>, Vec<u8>>> {
     if std::fs::metadata(path_of(CACHE)).ok()?.len() > CACHE_BYTES_MAX {
         return None;
@@ -345,7 +347,7 @@ mod tests {
             opened.iter().any(|path| path.contains("/libc.so.6")),
             "{opened:?}"
         );
-        // No name on the way is a link's.
+        // All paths are canonical.
         for path in opened.iter().chain(&executed) {
             assert_eq!(std::fs::canonicalize(path).unwrap().as_os_str(), path.as_str());
         }
@@ -353,7 +355,7 @@ mod tests {
         assert!(self::asks(b"/nosuch").is_empty());
     }
 
-    /// A library that a guest names is whatever lies there, and as long as it says.
+    /// A library path from a guest may refer to any file type, and the file may claim any size.
     #[test]
     fn a_library_can_be_anything() {
         let path = std::env::temp_dir().join(format!("afield-library-{}", std::process::id()));
@@ -387,7 +389,7 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
     }
 
-    /// Writes a program to a file that is at least so long.
+    /// Writes `program` to `path` and extends the file to at least `length` bytes.
     fn program_of<'a>(path: &'a Path, program: &[u8], length: u64) -> &'a [u8] {
         std::fs::write(path, program).unwrap();
         let file = File::options().write(true).open(path).unwrap();

@@ -1,4 +1,4 @@
-//! Answers as they are put together: each is executed as a request, and what can be relied on is kept.
+//! Assembles prefetched replies by executing each predicted request and keeping the cacheable results.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -19,36 +19,37 @@ use super::traces::{Ask, What};
 use super::{Answers, DEPTH_MAX, Generosity, PATH_BYTES_MAX};
 use crate::files::{FileService, Outcome};
 
-/// Entries of a directory that are told with attributes; of one with more, the names are.
+/// Maximum number of entries in a listing sent with attributes. Larger directories are sent as names only.
 const ATTRIBUTES_MAX: usize = 192;
 
-/// The same for whoever goes through them all.
+/// Maximum number of entries in a listing sent with attributes during a tree walk.
 const MANY_MAX: usize = 4096;
 
-/// Bytes of a listing that are asked for at once; and most bytes for each name that is told with attributes, so that a listing of very many is not.
+/// Size of each directory read. `ENTRY_BYTES_MAX` is the byte budget per entry, which excludes very large
+/// listings.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
-/// Links that are followed one after the other, and links of a directory whose targets are told.
+/// Maximum length of a followed symlink chain, and maximum number of symlink targets sent per listing.
 const LINKS_MAX: usize = 16;
 
-/// Answers as they are put together.
+/// One prefetch pass, which accumulates replies into batches.
 pub(super) struct Round<'a> {
     pub(super) files: &'a FileService,
     pub(super) answers: Answers,
     pub(super) count: usize,
     pub(super) bytes: usize,
-    /// Nodes by their paths; `None` where there is none.
+    /// Inode IDs of the paths resolved so far; `None` if the lookup failed.
     known: HashMap<Box<[u8]>, Option<u64>>,
-    /// The program itself, if it is being executed.
+    /// Inode ID of the program being executed, if any.
     pub(super) program: Option<u64>,
-    /// What needs no answer any more.
+    /// Obsolete trace entries, to be removed.
     pub(super) useless: HashSet<Arc<Ask>>,
     reply: Vec<u8>,
 }
 
 impl<'a> Round<'a> {
-    /// `None` if it is no good moment.
+    /// Starts a round. Returns `None` if caching is disabled or a modifying request is in progress.
     pub(super) fn new(files: &'a FileService) -> Option<Self> {
         files.session.as_ref()?;
         Some(Self {
@@ -63,8 +64,8 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Whether a program has been given all that it may get. No clock ends a round: how far it comes would depend on what else the
-    /// machine does, and what it leaves out costs a round trip and the same work.
+    /// Returns true if the program's prefetch budget is exhausted. There is no time limit: progress would
+    /// depend on machine load, and each omitted reply costs the same work later plus a round trip.
     pub(super) fn is_over(&self) -> bool {
         let Generosity {
             answers_max,
@@ -73,9 +74,9 @@ impl<'a> Round<'a> {
         self.count >= answers_max || self.bytes >= bytes_max
     }
 
-    /// What can be sent.
+    /// Takes the current batch for sending and starts a new one.
     pub(super) fn cut(&mut self) -> Answers {
-        // Changes that have begun meanwhile are told behind it; those that follow it are not its concern.
+        // Changes that started during a batch are invalidated right after it; later changes do not affect it.
         let next = Answers::begin(self.files);
         std::mem::replace(&mut self.answers, next)
     }
@@ -88,7 +89,7 @@ impl<'a> Round<'a> {
         self.answers.nodes.extend(nodes.iter().filter(|node| **node != 0));
     }
 
-    /// Executes a request in the service's own name: an errno, or the body of its reply.
+    /// Executes a request with the service's credentials. Returns the reply body or an errno.
     pub(super) fn execute(&mut self, opcode: Opcode, node: u64, parts: [&[u8]; 3]) -> Result<Vec<u8>, i32> {
         let (uid, gid) = self.files.credentials.own();
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -111,7 +112,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The node at a path, which is answered to be there, or not to be.
+    /// Resolves a path to an inode ID, adding the positive and negative lookups to the batch.
     pub(super) fn node(&mut self, path: &[u8], depth: usize) -> Option<u64> {
         if path == b"/" {
             return Some(ROOT_NODE);
@@ -144,7 +145,7 @@ impl<'a> Round<'a> {
             return None;
         }
         if !nothing && self.files.is_known_again(entry.node) {
-            // So it is known there, too.
+            // The node already has this inode.
             self.files.forget_node(entry.node, 1);
             return Some(entry.node);
         }
@@ -170,7 +171,7 @@ impl<'a> Round<'a> {
                     self.useless.insert(Arc::clone(ask));
                 }
             }
-            // It may know the directory from elsewhere, and none of its names.
+            // Check the listing itself: the node may know the directory but none of its entries.
             What::Names if self.files.early.is_listed(node) => {}
             What::Names => self.list(node),
             What::Access(mask) => {
@@ -201,7 +202,7 @@ impl<'a> Round<'a> {
                 self.list(node);
                 self.open(node, Opcode::OpenDirectory, false);
             }
-            // What was kept on disk may be damaged, and the node would refuse it.
+            // The trace file may be corrupt, and the node would reject an invalid range.
             What::Pieces(first, end) if first >= end || *end > PIECE_MAX => {}
             What::Pieces(first, end) => {
                 let (first, end) = (*first, *end);
@@ -210,7 +211,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Sends what is left, if there is anything.
+    /// Sends the final batch unless it is empty.
     pub(super) fn finish<E>(mut self, mut send: impl FnMut(Answers) -> Result<(), E>) -> Result<(), E> {
         match self.answers.payload.is_empty() {
             true => Ok(()),
@@ -218,7 +219,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Where a link leads, if reading it changes nothing. Its target.
+    /// Prefetches and returns a symlink's target, unless reading it would update its atime.
     pub(super) fn read_link(&mut self, node: u64) -> Option<Vec<u8>> {
         let known = self.files.nodes.get(node).ok()?;
         if !self.files.is_settled_by_reading(&known) {
@@ -231,7 +232,8 @@ impl<'a> Round<'a> {
         Some(target)
     }
 
-    /// Where a link in a directory leads, and all names on the way. False if that cannot be said.
+    /// Prefetches a symlink chain and the lookups along its targets. Returns false if the first link cannot
+    /// be prefetched.
     pub(super) fn follow(&mut self, mut directory: u64, mut link: u64) -> bool {
         for hop in 0..=LINKS_MAX {
             let Some(target) = self.read_link(link) else {
@@ -254,22 +256,25 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// All names in a directory, if they can be relied on: with what they are if there are not many.
+    /// Prefetches a directory's listing if it is cacheable, with attributes if it is small.
     pub(super) fn list(&mut self, node: u64) {
         self.list_with(node, 0..=ATTRIBUTES_MAX, false);
     }
 
-    /// The same for whoever is going to look at them all, which natively changes the directory's time of access.
+    /// Prefetches a listing with attributes for a program that will read all of it, which would also update
+    /// the directory's atime natively.
     pub(super) fn list_whole(&mut self, node: u64) {
         self.list_with(node, 0..=MANY_MAX, true);
     }
 
-    /// What all names in a directory are, if there are many. Otherwise [`list`](Self::list) says that.
+    /// Prefetches a listing with attributes, only if it is too large for [`list`](Self::list) to have
+    /// included them.
     pub(super) fn list_many(&mut self, node: u64) {
         self.list_with(node, ATTRIBUTES_MAX + 1..=MANY_MAX, true);
     }
 
-    /// All names in a directory: with what they are if there are so many; if there are more, that is left out, and if there are fewer, nothing is told.
+    /// Prefetches a listing, with attributes if the entry count is within `attributes`. Above that range only
+    /// names are sent; below it, nothing.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
         let Ok(known) = files.nodes.get(node) else { return };
@@ -280,7 +285,7 @@ impl<'a> Round<'a> {
         {
             return;
         }
-        // Nobody has asked for the listing yet, so its time of access is not to tell of it.
+        // No guest has requested the listing yet, so the atime must not change.
         let quietly = OpenRequest {
             flags: OFlags::NOATIME.bits(),
             ..OpenRequest::default()
@@ -343,7 +348,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// All entries of an open directory, and how many; `None` if there are too many. What cannot be relied on is a name only.
+    /// Reads all entries of an open directory and returns them with their count, or `None` if they exceed
+    /// `bytes_max`. Uncacheable entries are reduced to their names.
     fn entries(
         &mut self,
         opcode: Opcode,
@@ -397,7 +403,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Takes lookups back that nobody is told of.
+    /// Undoes the lookup counts of entries that will not be sent.
     fn forget_entries(&self, mut rest: &[u8]) {
         while let Ok((record, _)) = DirectoryEntryPlus::read_from_prefix(rest) {
             if record.entry.node != 0 {
@@ -411,10 +417,10 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Opens something for whoever will ask. Home's number of it, if that has been told.
+    /// Opens a file or directory speculatively. Returns home's handle if the reply was added to the batch.
     pub(super) fn open(&mut self, node: u64, opcode: Opcode, executes: bool) -> Option<u64> {
-        // Who has it open there has it opened for the next one as well. The program itself is only being opened; with this its contents
-        // are under way before it is.
+        // The node reuses an existing open for later callers. The exception is the program being executed,
+        // whose open is still in progress: prefetching it starts the data transfer earlier.
         let is_open = self.files.nodes.get(node).is_ok_and(|node| node.is_open());
         if is_open && !(executes && Some(node) == self.program) {
             return None;
@@ -434,7 +440,7 @@ impl<'a> Round<'a> {
             self.files.close_early(open.handle);
             return None;
         }
-        // The hashes of a small file say nothing yet of what is in it.
+        // A small file's hashes do not include its data, so the node may still need the first chunk.
         let is_whole = told.len() > WHOLE_BYTES_MAX || told.is_empty();
         let question = Question::Open {
             node,
@@ -451,13 +457,14 @@ impl<'a> Round<'a> {
     }
 }
 
-/// The directory that an absolute path is in.
+/// Returns the parent directory of an absolute path.
 fn parent(path: &[u8]) -> &[u8] {
     let at = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
     &path[..at.max(1)]
 }
 
-/// Where a link leads that is in a directory with this path, on which there is no link. `None` where that cannot be said so.
+/// Lexically resolves a symlink target against the canonical path `directory`. Returns `None` if that is not
+/// possible.
 fn joined(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
     let mut path = match target.first()? {
         b'/' => Vec::new(),
@@ -467,7 +474,7 @@ fn joined(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
     for name in target.split(|byte| *byte == b'/') {
         match name {
             b"" | b"." => {}
-            // What is above something else may be somewhere else.
+            // The preceding component may be a symlink, so `..` cannot be resolved lexically.
             b".." if !is_plain || target[0] == b'/' => return None,
             b".." => path.truncate(path.iter().rposition(|byte| *byte == b'/').unwrap_or(0)),
             name => {
@@ -484,7 +491,7 @@ fn joined(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Pieces that follow each other, as one question.
+/// Merges two requests for adjacent chunks of the same file.
 pub(super) fn together(ask: &Ask, next: &Ask) -> Option<Ask> {
     match (&ask.what, &next.what) {
         (What::Pieces(first, end), What::Pieces(begin, until)) if end == begin && ask.path == next.path => {

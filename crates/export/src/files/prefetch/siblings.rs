@@ -1,6 +1,9 @@
-//! What whoever lists a directory asks of each file in it: where a link leads, when it was made, whether there is an access list or an attribute. When it is asked
-//! of some, it is answered for all that the node knows there. So are attributes, which reading a file for the first time changes: whoever reads it again asks
-//! for them.
+//! Prefetches the per-file queries that typically follow a directory listing: symlink targets, birth times,
+//! and the absence of ACLs or xattrs.
+//!
+//! When a query is made for some files, it is prefetched for all files in that directory that the node knows.
+//! The same applies to attributes: the first read of a file changes its atime, so later readers request them
+//! again.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
@@ -22,53 +25,54 @@ use crate::files::decode::Request;
 use crate::files::nodes::Node;
 use crate::files::{FileService, proc_path};
 
-/// Most files of a directory for which something is answered.
+/// Maximum number of files per directory for which a query is prefetched.
 const FILES_MAX: usize = 4096;
 
-/// Most bytes of that, but for the last answer.
+/// Byte limit per prefetch round; the last reply may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Looking through a directory is worth its while for so many.
+/// Minimum number of new files for a directory scan to count as worthwhile.
 const FEW: usize = 8;
 
-/// Where access lists are kept: a file's, and that which files get that are made in a directory.
+/// Name of the xattr that stores a file's ACL. `DEFAULT_LIST` names a directory's default ACL.
 const ACCESS_LIST: &CStr = c"system.posix_acl_access";
 const DEFAULT_LIST: &CStr = c"system.posix_acl_default";
 
-/// What the kernel asks of each file that it executes or writes to, whatever else is in its directory.
+/// The xattr that the kernel queries on every exec or write, which predicts nothing about sibling files.
 const CAPABILITIES: &CStr = c"security.capability";
 
-/// What is asked of each file.
+/// A query that programs repeat for each file in a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Each {
-    /// Has it an access list?
+    /// Whether the file has an ACL.
     Lists,
-    /// Has it this extended attribute?
+    /// Whether the file has this extended attribute.
     Attribute(CString),
-    /// Where does it lead, if it is a link?
+    /// The target, if the file is a symlink.
     Link,
-    /// When was it made, and what else does `statx` show?
+    /// The `statx` fields, including the birth time.
     Status,
-    /// What are its attributes?
+    /// The file's basic attributes.
     Attributes,
 }
 
-/// Directories, and what has been asked of files in them lately.
+/// Recent query history, by directory and query type.
 pub(super) type Asked = HashMap<(u64, Each), Series>;
 
-/// Questions of one kind about one directory's files.
+/// History of one type of query on the files of one directory.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     since: Option<Instant>,
-    /// For whom it has been answered.
+    /// Inodes for which the reply has already been prefetched.
     told: HashSet<u64>,
-    /// So many more questions are answered by themselves: looking through a directory was of little use.
+    /// Backoff after an unproductive scan: the number of further queries to answer without prefetching.
     passed: u32,
     pause: u32,
 }
 
 impl Series {
-    /// Somebody asks about a file. `alone`: who asks that of one asks it of all.
+    /// Records a query and returns true if it should trigger a prefetch. If `alone` is set, the first query
+    /// is enough.
     fn is_due(&mut self, now: Instant, node: u64, alone: bool) -> bool {
         if self.since.is_none_or(|since| now.duration_since(since) >= AGAIN) {
             *self = Self {
@@ -85,7 +89,8 @@ impl Series {
         is_due
     }
 
-    /// It has been answered for so many that were not known before. Nodes come to know files by and by: many at once, or one by one.
+    /// Adjusts the backoff after a scan that found `count` new files. Nodes discover files gradually, either
+    /// in bulk or one at a time.
     fn answered(&mut self, count: usize) {
         self.pause = match count >= FEW {
             true => 0,
@@ -96,18 +101,22 @@ impl Series {
 }
 
 impl FileService {
-    /// Before somebody is told of a file's access list: which files in its directory have none. `send` is given that.
+    /// Prefetches which of a file's siblings have no ACL and passes the result to `send`. Call before
+    /// replying to an ACL query.
     ///
     /// # Errors
-    /// Those of `send`.
+    ///
+    /// Propagates errors from `send`.
     pub fn lists_early<E>(&self, node: u64, send: impl FnMut(Answers) -> Result<(), E>) -> Result<(), E> {
         self.each_early(node, Each::Lists, send)
     }
 
-    /// Before a request is answered: the same for all files in that directory, if it is something that is asked of each. `send` is given that.
+    /// If `request` is a typical per-file query, prefetches it for the file's siblings and passes the result
+    /// to `send`. Call before replying.
     ///
     /// # Errors
-    /// Those of `send`.
+    ///
+    /// Propagates errors from `send`.
     pub fn siblings_early<E>(
         &self,
         request: &[u8],
@@ -147,14 +156,14 @@ impl FileService {
             return Ok(());
         }
         let series = all.entry((directory, each.clone())).or_default();
-        // Access lists nobody else asks for.
+        // Only programs that examine every file query ACLs, so one query is enough.
         if !series.is_due(Instant::now(), node, each == Each::Lists) {
             return Ok(());
         }
         let Some(mut round) = Round::new(self) else {
             return Ok(());
         };
-        // The directory is not opened for that: who watches it would see it.
+        // Use the inode table: opening the directory would be visible to watchers.
         let mut new = self.nodes.within(directory, FILES_MAX);
         new.retain(|node| series.told.insert(node.id));
         series.answered(new.len());
@@ -170,7 +179,7 @@ impl FileService {
         if !new.is_empty()
             && let Some(series) = lock(&self.early.asked).get_mut(&(directory, each))
         {
-            // Another time.
+            // Leave the rest for a later round.
             for node in new {
                 series.told.remove(&node.id);
             }
@@ -195,7 +204,7 @@ impl Round<'_> {
         }
     }
 
-    /// Says what `statx` shows of a file, if home will say when that changes.
+    /// Prefetches a file's `statx` result, if cacheable.
     fn status(&mut self, node: u64) {
         let record = StatxRequest {
             mask: (StatxFlags::BASIC_STATS | StatxFlags::BTIME).bits(),
@@ -205,7 +214,7 @@ impl Round<'_> {
             return;
         };
         if StatxReply::read_from_prefix(&body).is_ok_and(|(reply, _)| reply.valid > 0) {
-            // Half of it is for what there may be one day.
+            // Trim trailing zeros; half of the record is reserved space.
             let end = body
                 .iter()
                 .rposition(|byte| *byte != 0)
@@ -216,7 +225,7 @@ impl Round<'_> {
         }
     }
 
-    /// Says what attributes a file has, if home will say when that changes.
+    /// Prefetches a file's attributes, if cacheable.
     fn attributes(&mut self, node: u64) {
         let record = GetAttributesRequest::default();
         let Ok(body) = self.execute(Opcode::GetAttributes, node, [record.as_bytes(), &[], &[]]) else {
@@ -229,7 +238,7 @@ impl Round<'_> {
         }
     }
 
-    /// Says that a file has no such attribute, if that is so and home will say when it has.
+    /// Prefetches a negative reply for an xattr, if the file lacks it and the result is cacheable.
     fn absence(&mut self, node: &Arc<Node>, name: &CStr) {
         let files = self.files;
         let Ok(way) = files.nodes.descriptor(node, &files.credentials) else {
@@ -257,13 +266,13 @@ mod tests {
     fn many_are_answered_at_once_and_single_ones_more_and_more_seldom() {
         let now = Instant::now();
         let mut series = Series::default();
-        // One question alone is no series.
+        // A single query does not trigger a prefetch.
         assert!(!series.is_due(now, 1, false));
         assert!(series.is_due(now, 2, false));
         series.told.extend(1..=100);
         series.answered(100);
         assert!(!series.is_due(now, 50, false));
-        // More have become known.
+        // The node has discovered more files.
         assert!(series.is_due(now, 101, false));
         series.told.insert(101);
         series.answered(1);

@@ -1,55 +1,56 @@
-//! What programs have asked of home's files when nodes knew nothing: pure bookkeeping.
+//! Traces of the file requests that programs made on nodes with cold caches. Does no I/O.
 //!
-//! A trace is an order of questions by path. It says nothing about what the answers are: those are found anew each time. So it need not be
-//! right, only likely.
+//! A trace is an ordered list of requests by path. It stores no results, which are recomputed on each replay,
+//! so it only needs to be a good prediction.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Programs that are remembered; the one that was executed longest ago goes.
+/// Maximum number of traces. The least recently executed program is evicted.
 const PROGRAMS_MAX: usize = 256;
 
-/// Questions of one program. What comes later is not remembered.
+/// Maximum number of requests per trace. Further requests are not recorded.
 const ASKS_MAX: usize = 4096;
 
-/// Bytes of all names together.
+/// Maximum total size of all traces.
 const BYTES_MAX: usize = 16 << 20;
 
-/// A program, by the path at which it was opened to be executed.
+/// A program, identified by the path at which it was opened for execution.
 pub type Program = Arc<[u8]>;
 
-/// What is asked of a path.
+/// The operation of a traced request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum What {
-    /// What its last name is, perhaps nothing.
+    /// Look up the last path component, which may not exist.
     Name,
-    /// Where the link leads to.
+    /// Read the symlink's target.
     Link,
-    /// To open it for reading.
+    /// Open the file for reading.
     Open {
-        /// In order to execute it.
+        /// Whether the open is for `execve`.
         executes: bool,
     },
-    /// To open the directory's listing.
+    /// Open the directory for listing.
     Listing,
-    /// Whether it may be read or executed.
+    /// Check read or execute permission.
     Access(u32),
-    /// An extended attribute that was not there.
+    /// Query an extended attribute that was absent.
     Extended(Box<[u8]>),
-    /// Pieces of its contents: the first, and the one after the last.
+    /// Read the half-open range of chunks `first..end`.
     Pieces(u32, u32),
-    /// Which names there are in a directory. Nobody asks that: it is what questions about names were answered with.
+    /// Send the directory's entries. Not a guest's request: it records a listing that was prefetched after a
+    /// lookup.
     Names,
 }
 
-/// A question.
+/// A traced request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ask {
-    /// Absolute; no name in it but the last is a link's.
+    /// Absolute path in which only the last component may be a symlink.
     pub path: Box<[u8]>,
-    /// What.
+    /// The requested operation.
     pub what: What,
 }
 
@@ -59,7 +60,7 @@ impl Ask {
             What::Extended(name) => name.len(),
             _ => 0,
         };
-        // Twice: it is in an order and in a set.
+        // Counted twice, for the list and the set.
         2 * (size_of::<Self>() + self.path.len() + more)
     }
 }
@@ -77,14 +78,14 @@ struct Trace {
 pub struct Traces {
     of: HashMap<Program, Trace>,
     bytes: usize,
-    /// Advances with each program that is executed.
+    /// Logical LRU clock, advanced by each program execution.
     now: u64,
-    /// How many questions have been added.
+    /// Total number of requests ever added.
     pub additions: u64,
 }
 
 impl Traces {
-    /// What a program has asked, in that order; nothing if it is not known.
+    /// Returns a program's recorded requests in order; empty for an unknown program.
     pub fn of(&mut self, program: &[u8]) -> Vec<Arc<Ask>> {
         self.now += 1;
         let Some(trace) = self.of.get_mut(program) else {
@@ -94,7 +95,7 @@ impl Traces {
         trace.order.clone()
     }
 
-    /// All programs, by when they were executed, the last one last.
+    /// Returns all traces, least recently executed program first.
     pub fn all(&self) -> Vec<(Box<[u8]>, Vec<Ask>)> {
         let mut programs: Vec<_> = self.of.iter().collect();
         programs.sort_by_key(|(_, trace)| trace.used);
@@ -105,7 +106,7 @@ impl Traces {
             .collect()
     }
 
-    /// A program has asked something.
+    /// Appends a request to a program's trace, ignoring duplicates.
     pub fn add(&mut self, program: &Program, ask: Ask) {
         let bytes = ask.bytes();
         let trace = match self.of.get_mut(program) {
@@ -129,7 +130,7 @@ impl Traces {
         self.make_room(PROGRAMS_MAX, BYTES_MAX, program);
     }
 
-    /// A question has no answer that is worth anything any more.
+    /// Removes obsolete requests from a program's trace.
     pub fn remove(&mut self, program: &[u8], asks: &HashSet<Arc<Ask>>) {
         let Some(trace) = self.of.get_mut(program) else {
             return;
@@ -201,7 +202,7 @@ mod tests {
             traces.of(&program);
         }
         assert_eq!(traces.of.len(), PROGRAMS_MAX);
-        // The first goes first.
+        // The oldest trace is evicted first.
         assert!(traces.of(b"/p").is_empty());
         let long = "x".repeat(4000);
         for number in 0..20_000 {

@@ -1,8 +1,10 @@
-//! Prefetch for programs that walk a directory tree, such as `find` and `tar`: home lists and opens the next directories before the program asks.
+//! Prefetch for programs that walk a directory tree, such as `find` and `tar`: home lists and opens the next
+//! directories before they are requested.
 //!
-//! Such a program opens a directory, then its subdirectories, then its siblings. Two directories in this order begin a walk. A request for just the directory
-//! that comes after the last one sent shows that all sent before were used, and doubles how many are sent next. One for another directory nearby does not: a
-//! program that imports packages opens a few directories of a tree in an order of its own.
+//! Such a program opens a directory, then its subdirectories, then its siblings. Two directories in this
+//! order start a walk. A request for exactly the directory after the last prefetched one implies that all
+//! earlier ones were used, and doubles the window. A request for another nearby directory does not, because a
+//! program that imports packages opens a few directories of a tree in arbitrary order.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
@@ -13,43 +15,43 @@ use super::round::Round;
 use super::{AGAIN, Answers, DEPTH_MAX, LATELY_MAX, PAYLOAD_BYTES, is_due, lock};
 use crate::files::{FileService, READING};
 
-/// Directories that go ahead at first, and at most.
+/// Initial prefetch window, in directories. It grows up to `DIRECTORIES_MAX`.
 const DIRECTORIES_MIN: usize = 4;
 const DIRECTORIES_MAX: usize = 256;
 
-/// Most bytes that go ahead at a time, but for the last directory.
+/// Byte limit per prefetch round; the last directory may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Where a directory is, seen from the last one.
+/// The position of an opened directory relative to the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The one that was to come.
+    /// The predicted next directory.
     Next,
-    /// In the last one, or beside it or one that it is in.
+    /// A child of the previous directory or of one of its ancestors.
     Near,
     Away,
 }
 
-/// Directories in directories, each in the order in which they are opened.
+/// Maps each directory to its subdirectories, in traversal order.
 type Directories = HashMap<u64, Vec<u64>>;
 
-/// How a session's guests go through a tree.
+/// Per-session state for detecting tree walks.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
-    /// Where it began.
+    /// The directory where the walk started.
     top: u64,
-    /// The last directory that was asked for or sent, and when.
+    /// The last directory requested or prefetched, and the time.
     last: Option<(u64, Instant)>,
-    /// How many were last worth sending.
+    /// Current prefetch window, in directories.
     window: usize,
-    /// Whether one has followed another.
+    /// Whether two related directories have been opened in a row.
     has_begun: bool,
-    /// Directories of which was told what all names in them are.
+    /// Directories whose listings have been sent with attributes.
     whole: HashSet<u64>,
 }
 
 impl Walk {
-    /// A directory was opened, and home was asked. How many that follow it are to go ahead.
+    /// Records a request to open a directory. Returns the number of directories to prefetch.
     fn opened(&mut self, directory: u64, now: Instant, step: Step) -> usize {
         self.last = Some((directory, now));
         if self.whole.len() >= LATELY_MAX {
@@ -72,7 +74,8 @@ impl Walk {
 }
 
 impl FileService {
-    /// Before a directory's opening is answered: what is in it, and in those that follow it. `send` is given that.
+    /// Prefetches the listings of `directory` and its successors in the walk, and passes them to `send`. Call
+    /// before replying to the open.
     pub(super) fn walk_early<E>(
         &self,
         directory: u64,
@@ -89,7 +92,7 @@ impl FileService {
             let mut walk = lock(&self.early.walk);
             (walk.opened(directory, now, step), walk.top)
         };
-        // Who watches them would see them opened.
+        // A guest's `inotify` watch would see the opens.
         if count == 0 || self.guests_see(READING) {
             return Ok(());
         }
@@ -99,7 +102,7 @@ impl FileService {
         if is_due(&self.early.listed, directory) {
             round.list_whole(directory);
         }
-        // Of many names only the names have been told.
+        // If the parent is large, its listing was sent without attributes.
         if let Some(parent) = self.nodes.get(directory).ok().and_then(|node| node.parent())
             && lock(&self.early.walk).whole.insert(parent)
         {
@@ -125,12 +128,12 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Whether somebody goes through a tree.
+    /// Returns true if a tree walk is in progress.
     pub(super) fn is_walked(&self) -> bool {
         lock(&self.early.walk).window > 0
     }
 
-    /// The directory that comes after this one, if somebody goes through the tree.
+    /// Returns the successor of `directory` if a tree walk is in progress.
     pub(super) fn next_on_walk(&self, directory: u64) -> Option<u64> {
         let top = {
             let walk = lock(&self.early.walk);
@@ -139,7 +142,7 @@ impl FileService {
         self.next_in_tree(directory, top, &mut Directories::new())
     }
 
-    /// Where a directory is, seen from the last one below `top`.
+    /// Classifies `directory` relative to `last` in the walk rooted at `top`.
     fn step(&self, (last, top): (u64, u64), directory: u64) -> Step {
         if self.next_in_tree(last, top, &mut Directories::new()) == Some(directory) {
             return Step::Next;
@@ -160,7 +163,7 @@ impl FileService {
         })
     }
 
-    /// The directory that comes after this one below `top`, as far as names are known.
+    /// Returns the pre-order successor of `directory` under `top`, considering only known entries.
     fn next_in_tree(&self, directory: u64, top: u64, known: &mut Directories) -> Option<u64> {
         if let Some(first) = self.directories_in(directory, known).first() {
             return Some(*first);

@@ -1,4 +1,4 @@
-//! Attributes, permission, figures, extended attributes.
+//! Tests of attributes, permissions, `statfs` and extended attributes.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 

@@ -1,4 +1,4 @@
-//! What the service says that changes have left.
+//! Tests of post-operation attributes.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -14,7 +14,8 @@ use super::coherence::{keeping, told, told_early};
 use super::{Client, record, z};
 use crate::beside;
 
-/// What a change has left, by node: its flags and size. Attributes are the same as those that are asked for.
+/// Executes a request and returns the inode ID and flags of each post-operation record. Checks that the
+/// attributes match `GETATTR`.
 fn left(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64, u32)> {
     let (_, result, after) = client.change(opcode, node, parts);
     result.unwrap();
@@ -24,7 +25,7 @@ fn left(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64
 fn said(client: &Client, after: &[After]) -> Vec<(u64, u32)> {
     let one = |after: &After| {
         assert_eq!(Ok(after.attributes), client.attributes(after.node));
-        // The file systems that tests are on know it.
+        // The file systems used for tests record birth times.
         assert!(after.flags & BORN != 0 && after.birth > 0);
         (after.node, after.flags & !BORN)
     };
@@ -71,7 +72,7 @@ fn files_that_are_made_written_and_closed() {
     let (open, after) = open_to_write(&client, entry.node, libc::O_WRONLY | libc::O_TRUNC);
     assert_eq!(said(&client, &after), [(entry.node, PLAIN)]);
     client.release(entry.node, open.handle);
-    // Nothing is left by who reads.
+    // A read-only open produces no post-operation attributes.
     let (open, after) = open_to_write(&client, entry.node, libc::O_RDONLY);
     assert_eq!(after, []);
     assert_eq!(
@@ -142,7 +143,7 @@ fn names_that_are_made_moved_and_removed() {
     let link = LinkRequest { old_node: file };
     let linked = left(&client, Opcode::Link, b, &[link.as_bytes(), &z("same")]);
     assert_eq!(linked, [(b, NAMES), (file, 0)]);
-    // The kernel does nothing where both are the same file's, and says that it has: the old name is still there.
+    // Renaming one hard link onto another of the same file is a successful no-op, so the old name remains.
     let moved = left(
         &client,
         Opcode::Rename,
@@ -169,11 +170,11 @@ fn names_that_are_made_moved_and_removed() {
 
 #[test]
 fn nothing_is_said_that_does_not_hold() {
-    // Nobody watches.
+    // Without a coherence registry.
     let client = Client::new();
     beside::write(&client.path("file"), "x");
     assert_eq!(left(&client, Opcode::Unlink, ROOT_NODE, &[&z("file")]), []);
-    // Somebody else can store into the file.
+    // With another process that has the file open for writing.
     let client = keeping();
     beside::write(&client.path("file"), "x");
     let node = client.node("file");
@@ -186,7 +187,7 @@ fn nothing_is_said_that_does_not_hold() {
     )
     .unwrap();
     other.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-    // The service has heard of it.
+    // Make the service process the open event.
     told(&client);
     let (open, after) = open_to_write(&client, node, libc::O_RDWR);
     assert_eq!(after, []);

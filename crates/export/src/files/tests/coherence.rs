@@ -1,4 +1,4 @@
-//! What the service says is valid, and what follows it.
+//! Tests of cacheability and invalidation.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -22,7 +22,7 @@ use crate::skip::skip;
 
 const KEEP: u32 = open_reply_flag::KEEP_CACHE;
 
-/// A client that may keep what it is told.
+/// Creates a client with caching enabled.
 pub fn keeping() -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");
@@ -30,7 +30,7 @@ pub fn keeping() -> Client {
     client
 }
 
-/// The same on another machine, which is told of more than it asks.
+/// Creates a client with caching and prefetch enabled, like a remote node.
 pub fn told_early() -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");
@@ -44,7 +44,7 @@ pub fn told_early() -> Client {
     client
 }
 
-/// Two nodes' clients of the same agent, on the same files: the first one's directory, with `inner` in it.
+/// Creates two clients of one agent. Both use the first client's directory, which contains `inner`.
 fn pair() -> (Client, Client) {
     let (mut one, mut other) = (Client::new(), Client::new());
     fs::create_dir(one.path("inner")).unwrap();
@@ -56,7 +56,7 @@ fn pair() -> (Client, Client) {
     (one, other)
 }
 
-/// What goes ahead of the next message, as text.
+/// Returns the invalidations that would precede the next message, as text.
 pub fn told(client: &Client) -> Vec<String> {
     let mut news = afield_link::piggyback::News::default();
     client
@@ -129,15 +129,15 @@ fn what_is_watched_is_valid_until_further_notice() {
         KEEP
     );
     assert_eq!(client.open_directory(client.node("d")).unwrap().open_flags, KEEP);
-    // Opening is no event for others that matters.
+    // Opening causes no invalidation.
     assert_eq!(told(&client), [""; 0]);
-    // What each call finds out anew.
+    // FIFOs are never cached.
     foreign(&client, "mkfifo pipe");
     let entry = client.lookup(ROOT_NODE, "pipe").unwrap();
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
 }
 
-/// Lets an open file rest.
+/// Suspends a handle.
 fn rest(client: &Client, node: u64, handle: u64) -> Result<(), i32> {
     let record = ReleaseRequest {
         handle,
@@ -149,7 +149,7 @@ fn rest(client: &Client, node: u64, handle: u64) -> Result<(), i32> {
         .map(|_| ())
 }
 
-/// Whether this process has a file open, other than to reach it.
+/// Returns true if this process has `path` open, ignoring `O_PATH` descriptors.
 fn is_open(path: &std::path::Path) -> bool {
     fs::read_dir("/proc/self/fd").unwrap().flatten().any(|entry| {
         let information = std::path::Path::new("/proc/self/fdinfo").join(entry.file_name());
@@ -183,7 +183,7 @@ fn what_rests_is_closed_and_can_be_used() {
     assert_eq!(rest(&client, node, open.handle), Ok(()));
     assert!(!is_open(&client.path("file")));
     assert_eq!(rest(&client, node, open.handle), Ok(()));
-    // Whatever becomes of its name.
+    // The handle still works after the file's name is replaced.
     beside::write(&client.path("other"), "other");
     fs::rename(client.path("other"), client.path("file")).unwrap();
     assert_eq!(client.read(node, open.handle, 0, 10).unwrap(), b"text");
@@ -201,7 +201,7 @@ fn what_rests_is_closed_and_can_be_used() {
         ..Default::default()
     };
     assert!(client.with(Opcode::ReadDirectory, directory, &request).is_ok());
-    // What is in use, or locked, does not.
+    // A handle that is in use or locked cannot be suspended.
     let node = client.node("file");
     let open = client.open(node, libc::O_RDONLY).unwrap();
     let user = client.service.open_file(open.handle, node).unwrap();
@@ -212,7 +212,7 @@ fn what_rests_is_closed_and_can_be_used() {
     user.locks.store(true, std::sync::atomic::Ordering::Relaxed);
     drop(user);
     assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
-    // What is written to does not.
+    // A writable handle cannot be suspended.
     let node = client.node("file");
     let open = client.open(node, libc::O_RDWR).unwrap();
     assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
@@ -297,7 +297,7 @@ fn a_client_knows_of_its_own_changes_and_others_are_told() {
     assert_eq!(told(&one), [""; 0]);
     assert_eq!(told(&other), [format!("{other_root}/file")]);
     let seen = other.lookup(other_root, "file").unwrap();
-    // The one who writes is the other's stranger.
+    // To the other session, this write is an external change.
     one.write(entry.node, open.handle, 0, b"text", libc::O_RDWR)
         .unwrap();
     assert_eq!(told(&other), [format!("{} contents", seen.node)]);
@@ -388,7 +388,7 @@ fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
         let validity = client.service.promised(&request, validity);
         client.service.trailer(validity, &mut Vec::new());
     };
-    // Past the node's cache. But a mapping has pages of that file as well.
+    // A direct read bypasses the node's cache, but a mapping of the same handle does cache pages.
     read(again.handle, READ_LOCK_OWNER);
     assert_eq!(told(&client), [""; 0]);
     read(again.handle, 0);
@@ -398,7 +398,7 @@ fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
     assert_eq!(told(&client), [""; 0]);
     drop(storer.stdin.take());
     storer.wait().unwrap();
-    // Whoever reads a process's `/proc` files while it ends keeps its mappings for a moment.
+    // A reader of an exiting process's `/proc` files briefly keeps its mappings alive.
     let deadline = Instant::now() + Duration::from_secs(10);
     while told(&client) != [format!("{node} contents")] {
         assert!(Instant::now() < deadline);
@@ -419,7 +419,7 @@ fn what_is_forgotten_is_not_watched() {
     client.forget(a, 1);
     foreign(&client, "echo > a; echo > b");
     assert_eq!(told(&client), [format!("{b} contents")]);
-    // Found again, it is watched again.
+    // A new lookup restores the watch.
     let a = client.node("a");
     foreign(&client, "echo > a");
     assert_eq!(told(&client), [format!("{a} contents")]);
@@ -432,7 +432,7 @@ fn names_in_a_directory_that_not_all_may_search_are_the_callers_own() {
     beside::write(&client.path("d/file"), "");
     fs::set_permissions(client.path("d"), fs::Permissions::from_mode(0o700)).unwrap();
     let d = client.node("d");
-    // As long as all guests are the service's own user.
+    // Entries are cacheable while all guests run as the service's user.
     assert_eq!(client.lookup(d, "file").unwrap().entry_valid, FOREVER_SECONDS);
     if !rustix::process::geteuid().is_root() {
         return skip("needs root");

@@ -1,4 +1,4 @@
-//! Reading, writing, space, and control.
+//! Tests of reading, writing, allocation and `ioctl`.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -63,7 +63,7 @@ fn writes_behind_are_answered_only_if_there_is_something_to_say() {
         assert_eq!(in_order, write_flags & write_flag::BEHIND != 0);
         client.send(Opcode::Write, node, &parts)
     };
-    // A machine that is busy may take long, and is told so.
+    // On a busy machine the write may be slow, which triggers a reply.
     let (outcome, _) = write(open.handle, write_flag::BEHIND, b"one");
     assert!(matches!(outcome, Outcome::NoReply | Outcome::Reply));
     let (outcome, reply) = write(open.handle, write_flag::BEHIND | write_flag::ASKS, b"three");
@@ -125,7 +125,7 @@ fn appending_follows_the_flag_as_it_is_now() {
     client.write(node, plain.handle, 0, b"c", 0).unwrap();
     let unset = client.write(node, append.handle, 1, b"d", 0);
     let mut expected = b"cd23456789ab".to_vec();
-    // Only a recent kernel at home can write at an offset here.
+    // `RWF_NOAPPEND` requires a recent kernel at home.
     if unset == Err(libc::EOPNOTSUPP) {
         expected[1] = b'1';
     }

@@ -1,4 +1,4 @@
-//! Listing directories.
+//! Tests of directory listing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,7 +105,7 @@ fn cookies_lead_back() {
             all.get(at + 1).map(|one| &one.name)
         );
     }
-    // rewinddir sees what has been made since.
+    // `rewinddir` makes new entries visible.
     std::fs::write(client.path("new"), "").unwrap();
     assert!(
         list_all(&client, handle, 4096, false)
@@ -152,7 +152,7 @@ fn odd_requests_for_listings() {
     let handle = client.open_directory(ROOT_NODE).unwrap().handle;
     assert_eq!(list(&client, handle, 0, 8, false), Err(libc::EINVAL));
     assert_eq!(list(&client, handle, 0, 0, true), Err(libc::EINVAL));
-    // Whatever home's file system says to a cookie that it never gave.
+    // The result for an invalid cookie depends on home's file system.
     let _ = list(&client, handle, u64::MAX, 4096, false);
     let _ = list(&client, handle, 12345, 4096, true);
     assert_eq!(list_all(&client, handle, 4096, false).len(), 5);

@@ -1,5 +1,5 @@
-//! Requests that no kernel would send. The service must answer or ignore them, stay whole, and touch nothing outside of its
-//! root.
+//! Tests with requests that no kernel would send. The service must answer or ignore them, keep working, and
+//! access nothing outside its root.
 
 use afield_abi::fuse::{
     AccessRequest, AllocateRequest, BatchForgetRequest, CopyRangeRequest, CreateRequest, FlushRequest,
@@ -115,7 +115,7 @@ fn requests_cut_at_every_length() {
     let client = Client::new();
     for sample in samples(&client) {
         for cut in 0..sample.len() {
-            // With the length that it had, and with one that fits.
+            // Try both the original length field and one that matches the truncated size.
             serve(&client, &sample[..cut]);
             if cut >= size_of::<RequestHeader>() {
                 let mut fitting = sample[..cut].to_vec();
@@ -143,7 +143,7 @@ fn random_changes_do_no_harm() {
         let mut request = samples[random() as usize % samples.len()].clone();
         for _ in 0..1 + random() % 5 {
             let at = 4 + random() as usize % (request.len() - 4);
-            // The caller's ids stay, so that the service does not act for a thousand users.
+            // Leave the uid and gid unchanged, so that the service does not impersonate random users.
             if !(24..32).contains(&at) {
                 request[at] = match random() % 3 {
                     0 => random() as u8,
@@ -152,7 +152,7 @@ fn random_changes_do_no_harm() {
                 };
             }
         }
-        // Sizes and offsets may ask for a terabyte, which only costs time.
+        // Random sizes and offsets could allocate a terabyte, which only wastes time.
         let allocates = [Opcode::Allocate, Opcode::SyncFileSystem].map(|opcode| opcode as u32);
         if !allocates.contains(&u32::from_ne_bytes([
             request[4], request[5], request[6], request[7],

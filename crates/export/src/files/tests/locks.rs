@@ -1,4 +1,4 @@
-//! Locks.
+//! Tests of file locks.
 
 use std::os::fd::AsRawFd;
 
@@ -90,7 +90,7 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
     let at_home = std::fs::File::open(client.path("f")).unwrap();
     let try_at_home = || rustix::fs::flock(&at_home, FlockOperation::NonBlockingLockShared);
     assert_eq!(try_at_home(), Err(rustix::io::Errno::AGAIN));
-    // It is no new file now.
+    // The file already exists, so it is not locked on open.
     let (_, second) = create();
     assert_eq!(second.open_flags & open_reply_flag::LOCKED, 0);
 
@@ -104,7 +104,7 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
     behind(first.handle, libc::F_UNLCK);
     try_at_home().unwrap();
     rustix::fs::flock(&at_home, FlockOperation::Unlock).unwrap();
-    // Nobody would hear whether a lock was taken, or what is wrong.
+    // Asynchronous requests cannot report a result, so acquisitions and invalid requests are ignored.
     behind(first.handle, libc::F_WRLCK);
     behind(u64::MAX, libc::F_UNLCK);
     try_at_home().unwrap();

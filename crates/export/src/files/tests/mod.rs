@@ -1,4 +1,4 @@
-//! The service driven by encoded requests on a temporary directory.
+//! Tests that drive the file service with encoded requests on a temporary directory.
 
 mod attributes;
 mod changes;
@@ -26,7 +26,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::{FileService, Outcome};
 
-/// A directory that goes with the test.
+/// A temporary directory that is deleted on drop.
 #[derive(Debug)]
 pub struct Directory(pub PathBuf);
 
@@ -56,7 +56,7 @@ impl Drop for Directory {
     }
 }
 
-/// What a node's kernel does.
+/// A test client that plays the role of a node's kernel.
 #[derive(Debug)]
 pub struct Client {
     pub service: FileService,
@@ -65,14 +65,14 @@ pub struct Client {
     pub gid: u32,
 }
 
-/// A string with its NUL.
+/// Returns `name` as NUL-terminated bytes.
 pub fn z(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.push(0);
     bytes
 }
 
-/// A request's bytes.
+/// Encodes a FUSE request.
 pub fn encode(opcode: u32, node: u64, ids: (u32, u32), parts: &[&[u8]]) -> Vec<u8> {
     let body: usize = parts.iter().map(|part| part.len()).sum();
     let header = RequestHeader {
@@ -93,7 +93,7 @@ pub fn encode(opcode: u32, node: u64, ids: (u32, u32), parts: &[&[u8]]) -> Vec<u
     bytes
 }
 
-/// A record at the start of a reply's body.
+/// Decodes the record at the start of a reply body.
 pub fn record<T: FromBytes>(body: &[u8]) -> T {
     T::read_from_prefix(body).expect("a whole record").0
 }
@@ -113,7 +113,7 @@ impl Client {
         }
     }
 
-    /// A client with which memory is shared.
+    /// Creates a client that shares memory with the service.
     pub fn sharing(area: Area) -> Self {
         let Self {
             service,
@@ -133,13 +133,13 @@ impl Client {
         self.home.0.join(name)
     }
 
-    /// Sends a request; gives the outcome and the checked reply.
+    /// Sends a request and returns the outcome and the validated reply.
     pub fn send(&self, opcode: Opcode, node: u64, parts: &[&[u8]]) -> (Outcome, Result<Vec<u8>, i32>) {
         let (outcome, reply, _) = self.change(opcode, node, parts);
         (outcome, reply)
     }
 
-    /// The same, with what it has left.
+    /// Sends a request and returns the outcome, the validated reply and the post-operation attributes.
     pub fn change(
         &self,
         opcode: Opcode,
@@ -179,7 +179,7 @@ impl Client {
         self.ask(Opcode::Lookup, parent, &[&z(name)])
     }
 
-    /// The node of a name in the root.
+    /// Looks up `name` in the root directory and returns its inode ID.
     pub fn node(&self, name: &str) -> u64 {
         self.lookup(ROOT_NODE, name).unwrap().node
     }

@@ -1,4 +1,4 @@
-//! Finding, making, moving and removing names.
+//! Tests of looking up, creating, renaming and removing directory entries.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -225,7 +225,7 @@ fn removing_follows_the_kernels_rules() {
         client.call(Opcode::Unlink, ROOT_NODE, &[&z("d")]),
         Err(libc::ENOENT)
     );
-    // It may be somebody's working directory.
+    // The removed directory stays usable, since it may be a process's working directory.
     assert_eq!(client.attributes(directory).unwrap().links, 0);
     assert_eq!(client.lookup(directory, "f").unwrap_err(), libc::ENOENT);
 }
@@ -237,7 +237,7 @@ fn creating_over_what_is_there_opens_it() {
     let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
     assert_eq!(client.read(entry.node, open.handle, 0, 10).unwrap(), b"kept");
     assert_eq!(client.node("f"), entry.node);
-    // A link is for the node's kernel to follow, on which it comes back.
+    // `ESTALE` makes the node's kernel follow the symlink and retry.
     std::os::unix::fs::symlink("elsewhere", client.path("l")).unwrap();
     assert_eq!(client.create(ROOT_NODE, "l", 0o644, 0).unwrap_err(), libc::ESTALE);
     assert!(!client.path("elsewhere").exists());
@@ -272,7 +272,7 @@ fn root_serves_others_with_their_own_rights() {
     client.open(node, libc::O_RDONLY).unwrap();
 }
 
-/// Who has made something is not told that it is not there because somebody else has removed it since.
+/// A successful creation must not report `ENOENT` when another process immediately removes the entry.
 #[test]
 fn what_is_removed_at_once_was_made() {
     let client = Client::new();

@@ -1,4 +1,4 @@
-//! Nodes and their descriptors: forgetting, eviction, files without names, several threads.
+//! Tests of the inode table: lookup counts, descriptor eviction, unlinked files and concurrency.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Barrier;
@@ -164,7 +164,7 @@ fn open_files_outlive_their_names() {
     };
     client.with(Opcode::SetAttributes, node, &request).unwrap();
     assert_eq!(client.read(node, handle, 0, 10).unwrap(), b"da");
-    // Opened once more, as through /proc/self/fd.
+    // Reopen the unlinked file, as through /proc/self/fd.
     let second = client.open(node, libc::O_RDONLY).unwrap();
     assert_eq!(client.read(node, second.handle, 0, 10).unwrap(), b"da");
     client.release(node, handle);

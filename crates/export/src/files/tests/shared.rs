@@ -1,4 +1,4 @@
-//! Contents that are in memory shared with the node.
+//! Tests of data transfer through memory shared with the node.
 
 use std::io::Read as _;
 use std::os::fd::AsFd;
@@ -54,7 +54,7 @@ fn what_is_read_and_written_is_there() {
         .unwrap();
     assert_eq!(reply.size, size);
     assert_eq!(std::fs::read(client.path("f")).unwrap(), contents);
-    // Beyond the end there is nothing to be read.
+    // The read stops at the end of the file.
     let request = read(open.handle, 100, 1 << 20, 70_000);
     let body = client
         .call(Opcode::Read, entry.node, &[request.as_bytes()])
@@ -64,12 +64,12 @@ fn what_is_read_and_written_is_there() {
     let mut bytes = vec![0; contents.len() - 100];
     rustix::io::pread(&memory, &mut bytes, 70_000).unwrap();
     assert_eq!(bytes, contents[100..]);
-    // Behind, nobody answers.
+    // Write-behind gets no reply.
     let request = write(open.handle, 10, write_flag::BEHIND, 70_000);
     let (outcome, _, _) = client.change(Opcode::Write, entry.node, &[request.as_bytes()]);
     assert!(matches!(outcome, Outcome::NoReply), "{outcome:?}");
     assert_eq!(std::fs::read(client.path("f")).unwrap()[..10], contents[100..110]);
-    // A page of a mapped file ends with the file.
+    // Writeback of a mapped page does not extend the file.
     let request = write(open.handle, size + 4096, write_flag::CACHE, PLACE as u32);
     let reply: WriteReply = client
         .ask(Opcode::Write, entry.node, &[request.as_bytes()])
@@ -102,13 +102,13 @@ fn nothing_outside_is_touched() {
             let result = client.call(Opcode::Write, entry.node, &[request.as_bytes()]);
             assert_eq!(result, Err(libc::EINVAL), "{size} {place}");
         }
-        // What is there does not follow as well.
+        // A shared-memory write must not also carry inline data.
         let request = write(open.handle, 4, 0, 0);
         let result = client.call(Opcode::Write, entry.node, &[request.as_bytes(), b"more"]);
         assert_eq!(result, Err(libc::EINVAL));
         assert_eq!(std::fs::read(client.path("f")).unwrap(), b"text");
     }
-    // Nothing is shared with this one.
+    // This client has no shared memory.
     let (entry, open) = alone.create(ROOT_NODE, "g", 0o644, 0).unwrap();
     let request = read(open.handle, 0, 4096, 0);
     let result = alone.call(Opcode::Read, entry.node, &[request.as_bytes()]);
@@ -152,7 +152,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
             is_handed(libc::O_RDONLY, 0),
             is_handed(libc::O_RDWR, READ_HAND_OVER),
         ]);
-        // Somebody may store into it, and nobody would hear of that.
+        // An external writer could modify the file through a mapping without raising an event.
         let script = "exec 3>> f; echo; read -r end";
         let mut writer = beside::start(
             Command::new("sh")
@@ -164,7 +164,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
         .unwrap();
         writer.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         if client.service.coherence().is_some() {
-            // The news go ahead of what was handed over before home had heard of it.
+            // The invalidation precedes the reply for any descriptor passed before home saw the writer.
             assert_eq!(coherence::told(&client), [format!("{f} contents")]);
         }
         assert!(!is_handed(libc::O_RDONLY, READ_HAND_OVER));
