@@ -1,4 +1,4 @@
-//! What a guest's descriptor refers to, by `/proc/TID/fdinfo`.
+//! Identifies a guest's file descriptors through `/proc/TID/fdinfo`.
 
 use std::fs;
 use std::mem::MaybeUninit;
@@ -7,41 +7,42 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-/// Name of the hidden directory in the world's root that holds home objects. Only init can look it up.
+/// Name of the hidden directory in the sandbox root that holds the proxy files for descriptors at home. Only
+/// init can look it up.
 pub const HIDDEN_DIRECTORY: &str = ".afield";
 
-/// A descriptor of a guest.
+/// The parsed `fdinfo` of a guest's descriptor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Descriptor {
-    /// Inode number; in the world's root that is the file door's node id.
+    /// Inode number. For files on the sandbox's root file system, this is the FUSE inode ID.
     pub inode: u64,
     /// File offset.
     pub offset: i64,
     /// Open-file flags.
     pub flags: u64,
-    /// Mount it was opened on.
+    /// ID of the mount on which the file was opened.
     pub mount: u64,
-    /// For a pidfd: the process, as the world knows it.
+    /// For a pidfd, the target's pid in the sandbox's pid namespace.
     pub process: Option<u32>,
 }
 
-/// Looks a descriptor up; `None` if it is not open.
+/// Reads the `fdinfo` of a descriptor. Returns `None` if it is not open.
 pub fn look_up(tid: i32, number: u32) -> Option<Descriptor> {
     parse(&fs::read_to_string(format!("/proc/{tid}/fdinfo/{number}")).ok()?)
 }
 
-/// What a descriptor's name says of it.
+/// The kind of a descriptor, according to its link in `/proc/TID/fd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shown {
-    /// A home object in the hidden directory, with this handle.
+    /// A proxy file in the hidden directory for the home object with this handle.
     Handle(u64),
-    /// A file by some other name.
+    /// A file with any other path.
     File,
     /// An object without a path, such as a pipe or a socket.
     Private,
 }
 
-/// What a descriptor refers to, by its name in `/proc/TID/fd`; `None` if it is not open.
+/// Classifies a descriptor by its link in `/proc/TID/fd`. Returns `None` if it is not open.
 pub fn shown(tid: i32, number: u32) -> Option<Shown> {
     const LENGTH_MAX: usize = 64;
     let mut room = [MaybeUninit::uninit(); LENGTH_MAX];
@@ -50,7 +51,8 @@ pub fn shown(tid: i32, number: u32) -> Option<Shown> {
     Some(read_name(name))
 }
 
-/// Names that guests can give do not lead into the hidden directory: there everything is the file door's.
+/// Classifies the target of a `/proc/TID/fd` link. Guests cannot reach the hidden directory by path, so every
+/// name in it comes from the FUSE server.
 pub fn read_name(name: &[u8]) -> Shown {
     let Some(path) = name.strip_prefix(b"/") else {
         return Shown::Private;
@@ -62,11 +64,12 @@ pub fn read_name(name: &[u8]) -> Shown {
     handle.map_or(Shown::File, Shown::Handle)
 }
 
-/// True if the process has a descriptor for the file door's node.
+/// Returns whether the process has a descriptor for the FUSE inode `node`.
 ///
-/// Do not call it from a thread that answers FUSE requests. Reading about an `epoll` instance waits while the kernel asks the file door whether
-/// something in the instance is ready. This reads `fdinfo`, and not the links in `fd`: those of a process in `execve` cannot be read until it has
-/// closed its descriptors, which takes the file door, too.
+/// Must not be called from a thread that serves FUSE requests: reading the `fdinfo` of an `epoll` instance
+/// blocks while the kernel polls its members through the FUSE server. The links in `fd` are not used because
+/// those of a process in `execve` are unreadable until it has closed its descriptors, which also needs the
+/// FUSE server.
 pub fn has_node(tid: i32, node: u64) -> bool {
     let Ok(entries) = fs::read_dir(format!("/proc/{tid}/fdinfo")) else {
         return false;
@@ -87,7 +90,7 @@ pub fn is_directory(tid: i32, number: u32) -> bool {
     matches!(opened, Ok(_) | Err(Errno::ACCESS))
 }
 
-/// True if the process may have one more descriptor.
+/// Returns whether the process can open another descriptor within `RLIMIT_NOFILE`.
 pub fn has_room(tid: i32) -> bool {
     let Some(limit) = limit_of_files(tid) else {
         return true;
@@ -95,7 +98,7 @@ pub fn has_room(tid: i32) -> bool {
     let Some(last) = limit.checked_sub(1) else {
         return false;
     };
-    // New descriptors get the lowest number: while the last is free there is room.
+    // Fast path: descriptors are allocated lowest first, so the highest number is usually free.
     if fs::symlink_metadata(format!("/proc/{tid}/fd/{last}")).is_err() {
         return true;
     }
@@ -109,19 +112,19 @@ pub fn has_room(tid: i32) -> bool {
     (below.count() as u64) < limit
 }
 
-/// Whether descriptors wait in a socket to be received.
+/// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`).
 pub fn have_descriptors_come(tid: i32, socket: u32) -> bool {
     let text = fs::read_to_string(format!("/proc/{tid}/fdinfo/{socket}")).unwrap_or_default();
     let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
     count.is_some_and(|count| count.trim() != "0")
 }
 
-/// The numbers of a process's new descriptors are below this.
+/// Returns the soft `RLIMIT_NOFILE` of a process.
 pub fn limit_of_files(tid: i32) -> Option<u64> {
     limit_of(&fs::read_to_string(format!("/proc/{tid}/limits")).ok()?)
 }
 
-/// The soft limit of open files in `/proc/TID/limits`.
+/// Parses the soft open-file limit from the contents of `/proc/TID/limits`.
 fn limit_of(text: &str) -> Option<u64> {
     let line = text
         .lines()
@@ -152,23 +155,25 @@ fn parse(text: &str) -> Option<Descriptor> {
     Some(descriptor)
 }
 
-/// The system call that a waiting thread is in, and its arguments, by `/proc/TID/syscall`.
+/// The system call in which a thread is blocked, from `/proc/TID/syscall`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CurrentCall {
-    /// Number.
+    /// System call number.
     pub number: u64,
     /// Argument registers.
     pub arguments: [u64; 6],
 }
 
-/// How often a thread that is about to fall asleep is looked at without a pause, and the pause after that.
+/// Number of polls of a thread that is about to block before `LOOK_PAUSE` is inserted between polls.
 const QUICK_LOOKS: usize = 100;
 const LOOK_PAUSE: Duration = Duration::from_micros(200);
 
-/// Longest wait for that. Only the sender of an asynchronous request (`io_submit`) may never fall asleep.
+/// Maximum wait for a thread to block. Only the sender of an asynchronous request (`io_submit`) may never
+/// block.
 const FALLING_ASLEEP_MAX: Duration = Duration::from_secs(5);
 
-/// The system call in which a thread waits for an answer of the caller's; `None` if it waits outside of one (a page fault).
+/// Returns the system call in which a thread awaits the caller's reply, or `None` if it is blocked outside a
+/// system call (in a page fault).
 pub fn current_call(tid: i32) -> Option<CurrentCall> {
     match when_asleep(|| call_now(tid)) {
         Call::Waits(call) => call,
@@ -182,8 +187,8 @@ pub fn current_call(tid: i32) -> Option<CurrentCall> {
     }
 }
 
-/// A thread's request may be here before it has fallen asleep, and it may lose its CPU in between for many time slices.
-/// To guess then would take a `chdir` for an `access`, or a `read` for a `pread`.
+/// Polls a thread until it blocks. Its request can arrive before it sleeps, and it may be preempted in
+/// between for many time slices. Guessing instead could mistake `chdir` for `access`, or `read` for `pread`.
 fn when_asleep(mut look: impl FnMut() -> Call) -> Call {
     let begun = Instant::now();
     let mut looks = 0;
@@ -197,16 +202,16 @@ fn when_asleep(mut look: impl FnMut() -> Call) -> Call {
     }
 }
 
-/// What a thread is doing.
+/// The state of a thread according to `/proc/TID/syscall`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// Nobody can say.
+    /// The thread is running, so its system call is unknown.
     Runs,
-    /// It waits: in this system call, or outside of one.
+    /// The thread is blocked in this system call, or outside any if `None`.
     Waits(Option<CurrentCall>),
 }
 
-/// What a thread is doing now.
+/// Reads a thread's current system call without waiting for the thread to block.
 pub fn call_now(tid: i32) -> Call {
     match fs::read_to_string(format!("/proc/{tid}/syscall")) {
         Ok(text) if text.starts_with("running") => Call::Runs,

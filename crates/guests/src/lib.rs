@@ -1,10 +1,10 @@
-//! The guests of a session, as the node's kernel knows them.
+//! Tracks a session's guests and accesses them through the node's kernel.
 //!
-//! * [`Guests`]: the register of their processes and threads.
-//! * [`descriptors`]: what their descriptors refer to, and the system call that a thread is in.
-//! * [`status`]: their names, arguments and limits.
-//! * [`quota`]: how many of them a home may have, over all its sessions.
-//! * [`sys`]: their memory, signals and threads, and whatever else no library wraps.
+//! * [`Guests`]: the registry of guest processes and threads.
+//! * [`descriptors`]: descriptor information and a thread's current system call.
+//! * [`status`]: command names, arguments and resource limits.
+//! * [`quota`]: the limit on a home's guests across all its sessions.
+//! * [`sys`]: memory, signals, threads and other kernel interfaces that no library wraps.
 
 pub mod descriptors;
 pub mod pid_max;

@@ -1,4 +1,4 @@
-//! How many guests each home has, over all its sessions: counted in memory that the sessions' processes share.
+//! Counts each home's guests across all its sessions, in memory shared by the session processes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -6,38 +6,38 @@ use afield_link::secure::Fingerprint;
 
 use crate::sys::shared::shared_slots;
 
-/// Most sessions at a time.
+/// Maximum number of concurrent sessions.
 pub const SESSIONS_MAX: usize = 1024;
 
-/// A session's line. All zeros: no session.
+/// A session's entry in the shared table. All zeros if unused.
 #[derive(Debug, Default)]
 #[repr(C)]
 pub struct Slot {
-    /// First bytes of its home's key.
+    /// First eight bytes of the fingerprint of the home's key.
     key: AtomicU64,
-    /// Its guests.
+    /// Number of guests in the session.
     guests: AtomicU32,
-    /// Where the last home with fewer CPUs than there are has begun to take them. (Of the first line alone.)
+    /// Round-robin cursor for assigning CPUs to homes limited to a subset. Used in slot 0 only.
     cpu_next: AtomicU32,
-    /// The node takes no new programs. (Of the first line alone.)
+    /// Non-zero if the node accepts no new programs. Used in slot 0 only.
     draining: AtomicU32,
-    /// Its home has moved away what it could.
+    /// Non-zero once the session's home has evacuated all the guests it can.
     vacated: AtomicU32,
 }
 
-/// All sessions of a node. It is made before they are forked.
+/// Shared table of a node's sessions. Must be created before the session processes are forked.
 #[derive(Debug, Clone, Copy)]
 pub struct Ledger {
     slots: &'static [Slot],
 }
 
 impl Ledger {
-    /// An empty one, which lives as long as the process.
+    /// Creates an empty table that lives as long as the process.
     pub fn new() -> std::io::Result<Self> {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }
 
-    /// Begins the line of a session, which has no guests.
+    /// Initializes the slot at index `place` for a new session with no guests.
     pub fn open(self, place: usize, key: Fingerprint, most: Option<u32>) -> Quota {
         let mut first = [0; 8];
         first.copy_from_slice(&key.bytes()[..8]);
@@ -52,42 +52,43 @@ impl Ledger {
         }
     }
 
-    /// A session is over, however it ended.
+    /// Frees the slot of a session that has ended, normally or not.
     pub fn close(self, place: usize) {
         self.slots[place].key.store(0, Ordering::SeqCst);
         self.slots[place].guests.store(0, Ordering::SeqCst);
     }
 
-    /// From now on no session begins programs of homes; those that are there go on.
+    /// Makes all sessions refuse new programs. Running guests continue.
     pub fn drain(self) {
         self.slots[0].draining.store(1, Ordering::SeqCst);
     }
 
-    /// Whether [`drain`](Self::drain) was called, by whichever process.
+    /// Returns whether any process has called [`drain`](Self::drain).
     pub fn is_draining(self) -> bool {
         self.slots[0].draining.load(Ordering::SeqCst) != 0
     }
 
-    /// Whether no home can move guests away that are still here.
+    /// Returns whether evacuation is finished: every session is empty, or its home has moved all the guests
+    /// it can.
     pub fn is_vacated(self) -> bool {
         let mut slots = self.slots.iter();
         slots.all(|slot| slot.guests.load(Ordering::SeqCst) == 0 || slot.vacated.load(Ordering::SeqCst) != 0)
     }
 
-    /// Guests of all sessions.
+    /// Returns the total number of guests in all sessions.
     pub fn guests(self) -> u32 {
         let slots = self.slots.iter();
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
-    /// A number that differs by `count` from the one that the last caller got: so homes that get `count` CPUs each get
-    /// different ones as long as there are any.
+    /// Advances the CPU cursor by `count` and returns its previous value, so that homes get disjoint CPUs
+    /// while enough are available.
     pub fn next_cpus(self, count: u32) -> u32 {
         self.slots[0].cpu_next.fetch_add(count, Ordering::Relaxed)
     }
 }
 
-/// How many guests a session may have.
+/// A session's handle to its home's guest limit.
 #[derive(Debug, Clone, Default)]
 pub struct Quota {
     ledger: Option<(Ledger, usize)>,
@@ -95,29 +96,29 @@ pub struct Quota {
     most: Option<u32>,
 }
 
-/// A guest's place in the count, for as long as it lives.
+/// Counts one guest against the quota until dropped.
 #[derive(Debug, Default)]
 pub struct Seat {
     quota: Option<(Ledger, usize)>,
 }
 
 impl Quota {
-    /// Whether the node takes no new programs.
+    /// Returns whether the node refuses new programs.
     pub fn is_draining(&self) -> bool {
         self.ledger.is_some_and(|(ledger, _)| ledger.is_draining())
     }
 
-    /// The session's home has moved away what it could.
+    /// Records that the session's home has evacuated all the guests it can.
     pub fn note_vacated(&self) {
         if let Some((ledger, place)) = self.ledger {
             ledger.slots[place].vacated.store(1, Ordering::SeqCst);
         }
     }
 
-    /// One more guest.
+    /// Reserves quota for one more guest.
     ///
     /// # Errors
-    /// There are as many as there may be: how many that is.
+    /// Returns the limit if it has been reached.
     pub fn take(&self) -> Result<Seat, u32> {
         let Some((ledger, place)) = self.ledger else {
             return Ok(Seat::default());
@@ -152,7 +153,7 @@ impl Drop for Seat {
     }
 }
 
-/// Why a home gets no more guests than this.
+/// Returns the error message for a home that has reached its limit of `most` guests.
 pub fn too_many(most: u32) -> String {
     let guests = match most {
         1 => "one guest".to_owned(),
@@ -184,7 +185,7 @@ mod tests {
         assert!(free.take().is_ok());
         drop(held);
         assert!(second.take().is_ok());
-        // A session that was killed has given nothing back.
+        // A killed session does not release its quota.
         std::mem::forget([
             first.take().unwrap(),
             first.take().unwrap(),

@@ -1,8 +1,9 @@
-//! Who is in the world: the session's one register of guest processes and threads.
+//! The session's registry of guest processes and threads.
 //!
-//! The tracer writes it; the doors look up who knocks. Threads go by two names: their id in the session's pid namespace
-//! (`tid`, as ptrace and notifications have it) and the one inside the world (`inner`, as FUSE has it). A process goes by
-//! its home pid, which is also its leader's inner id.
+//! The tracer updates it; the FUSE server and the syscall supervisor use it to identify callers. A thread has
+//! two IDs: `tid` in the session's pid namespace (used by ptrace and seccomp notifications) and `inner` in
+//! the sandbox's (used by FUSE). A process is identified by its home pid, which is also its leader's inner
+//! ID.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,11 +13,11 @@ use crate::descriptors::Descriptor;
 /// A thread of a guest.
 #[derive(Debug)]
 pub struct Thread {
-    /// Home pid of its process.
+    /// Home pid of the thread's process.
     pub pid: u32,
-    /// The forwarded call that it waits in, if that may wait at home.
+    /// ID of the forwarded call that the thread waits in, if the call can block at home.
     pub call: Option<u64>,
-    /// Another guest has attached to it.
+    /// Whether another guest has attached to this thread with `ptrace`.
     pub attached: bool,
 }
 
@@ -30,58 +31,60 @@ impl Thread {
     }
 }
 
-/// A guest.
+/// A guest process.
 #[derive(Debug)]
 pub struct Process {
-    /// Tells it from others that have had, or will have, its pid.
+    /// Serial number that distinguishes processes when a pid is reused.
     pub serial: u64,
-    /// Its leader, also once that has ended before the other threads.
+    /// ID of the thread group leader, even if it has exited before the other threads.
     pub leader: i32,
-    /// All its threads, the leader first.
+    /// IDs of all threads of the process, leader first.
     pub threads: Vec<i32>,
-    /// It has executed its program; before, it is init's child on its way to that.
+    /// Whether the process has executed its program. Until then it is a child of init running setup code.
     pub executed: bool,
-    /// It has armed a timer of its own, whose signal nobody announces.
+    /// Whether the process has armed a node-local timer, whose signal arrives unannounced.
     pub timers: bool,
-    /// Its table of descriptors is another process's as well (`CLONE_FILES`).
+    /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,
-    /// Digest of the arguments that home shows for it.
+    /// Hash of the command line that home shows for the process.
     pub title: u64,
-    /// Node of home's tree that it executes; 0 if it is none.
+    /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
     /// The device numbers that `stat` shows to it; `None` for this node's.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
-    /// Home objects of which it may have several descriptors.
+    /// Home objects for which the process may hold several descriptors.
     pub duplicates: Duplicates,
-    /// What home knows of its disposition of `SIGCHLD`.
+    /// The `SIGCHLD` disposition as last reported to home.
     pub of_children: OfChildren,
-    /// It may want to hear when its parent ends (`PR_SET_PDEATHSIG`); home knows.
+    /// Whether the process may have a parent-death signal (`PR_SET_PDEATHSIG`). Home holds the actual
+    /// setting.
     pub death_signal: bool,
     /// Whether the process has closed a terminal since it last signalled another process.
     pub closed_terminal: bool,
-    /// It runs on another node: what closes here is not the deputy's to close.
+    /// Whether the process has moved away. Descriptors closed here must then stay open in the deputy.
     pub has_left: bool,
-    /// The thread of its parent that has made it, if that is another one than the first.
+    /// The parent's thread that forked this process, unless it was the leader.
     pub other_maker: Option<i32>,
-    /// It goes on elsewhere, to execute a program there: if it has its parent's memory (`vfork`) with a copy of that, and without what is closed then.
+    /// Whether the process is moving in order to call `execve` elsewhere. A `vfork` child then takes a copy
+    /// of its parent's memory, and close-on-exec descriptors are left behind.
     pub takes_copy: bool,
-    /// It is being stopped to go to another node.
+    /// Whether the process is being stopped for a move to another node.
     pub departing: bool,
-    /// The tracer has its threads make calls, which the doors let pass.
+    /// Whether the tracer is injecting system calls into the process. Such calls are passed through.
     injected: bool,
 }
 
-/// What home's kernel looks at of a disposition of `SIGCHLD`, when children end or stop.
+/// The parts of the `SIGCHLD` disposition that home's kernel consults when a child exits or stops.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OfChildren {
-    /// It is ignored.
+    /// Whether the handler is `SIG_IGN`.
     pub ignored: bool,
-    /// `SA_NOCLDWAIT` and `SA_NOCLDSTOP`.
+    /// The `SA_NOCLDWAIT` and `SA_NOCLDSTOP` bits of `sa_flags`.
     pub flags: u32,
 }
 
 impl OfChildren {
-    /// Of the kernel's `struct sigaction`: handler, flags.
+    /// Extracts the disposition from the handler and flags of the kernel's `struct sigaction`.
     pub fn new(handler: u64, flags: u64) -> Self {
         Self {
             ignored: handler == libc::SIG_IGN as u64,
@@ -89,12 +92,12 @@ impl OfChildren {
         }
     }
 
-    /// Children that have ended are kept until they are waited for.
+    /// Returns whether exited children remain zombies until they are waited for.
     pub fn keeps(self) -> bool {
         !self.ignored && self.flags & libc::SA_NOCLDWAIT as u32 == 0
     }
 
-    /// Another program is executed: what was ignored still is, all else begins anew.
+    /// Applies `execve`, which resets the disposition unless the signal is ignored.
     pub fn executed(&mut self) {
         if !self.ignored {
             self.flags = 0;
@@ -102,19 +105,20 @@ impl OfChildren {
     }
 }
 
-/// Home objects of which a process may have several descriptors: whether one that it closes was the last has to be looked up.
+/// Home objects for which a process may hold several descriptors. Closing such a descriptor requires checking
+/// whether it was the last.
 #[derive(Debug, Clone, Default)]
 pub struct Duplicates {
     handles: HashSet<u64>,
-    /// Of any object: it has got descriptors from others.
+    /// Whether any object may be duplicated, for example because the process has received descriptors.
     any: bool,
 }
 
-/// Most objects that are remembered for one process.
+/// Maximum number of duplicated handles tracked per process.
 const DUPLICATES_MAX: usize = 4096;
 
 impl Duplicates {
-    /// There may be more than one of this.
+    /// Records that `handle` may have several descriptors.
     pub fn add(&mut self, handle: u64) {
         if self.handles.len() >= DUPLICATES_MAX {
             self.any = true;
@@ -123,64 +127,64 @@ impl Duplicates {
         }
     }
 
-    /// There may be more than one of anything.
+    /// Records that any handle may have several descriptors.
     pub fn add_any(&mut self) {
         self.any = true;
     }
 
-    /// Whether there may be more than one of this.
+    /// Returns whether `handle` may have several descriptors.
     pub fn may_have(&self, handle: u64) -> bool {
         self.any || self.handles.contains(&handle)
     }
 
-    /// The last one is closed.
+    /// Forgets `handle` after its last descriptor is closed.
     pub fn remove(&mut self, handle: u64) {
         self.handles.remove(&handle);
     }
 }
 
-/// The register.
+/// The registry of a session's guest processes and threads.
 #[derive(Debug, Default)]
 pub struct Register {
     threads: HashMap<i32, Thread>,
     processes: HashMap<u32, Process>,
-    /// Every process there has been.
+    /// Pids of all current and past guests.
     all: HashSet<u32>,
-    /// How many that were.
+    /// Number of processes registered so far.
     count: u64,
-    /// Threads other than leaders, by inner id, as far as someone asked.
+    /// Maps sandbox thread IDs of non-leader threads to tids. Filled on demand.
     inner: HashMap<u32, i32>,
-    /// Processes by the inode of their descriptors (pidfds), which outlives them: to wait by descriptor for a process
-    /// that has ended.
+    /// Maps pidfd inode numbers to pids. Entries outlive the process, so that it can be waited for by pidfd
+    /// after it exits.
     descriptors: HashMap<u64, u32>,
 }
 
-/// Most processes that are remembered by their descriptors' inode.
+/// Maximum number of remembered pidfd inodes.
 const DESCRIPTORS_MAX: usize = 65536;
 
-/// The register behind its lock. It is held for look-ups only, never across a system call that can wait.
+/// The guest registry and its lock. The lock is held only for lookups, never across a blocking system call.
 #[derive(Debug, Default)]
 pub struct Guests {
     register: Mutex<Register>,
 }
 
 impl Guests {
-    /// The register, locked.
+    /// Locks the registry.
     pub fn lock(&self) -> MutexGuard<'_, Register> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Home pid of a thread's process.
+    /// Returns the home pid of a thread's process.
     pub fn pid_of(&self, tid: i32) -> Option<u32> {
         self.lock().threads.get(&tid).map(|thread| thread.pid)
     }
 
-    /// The first thread of a guest's process.
+    /// Returns the tid of a guest's thread group leader.
     pub fn leader_of(&self, pid: u32) -> Option<i32> {
         self.lock().process(pid).map(|process| process.leader)
     }
 
-    /// Home pid and leader of every guest.
+    /// Returns the home pid and leader tid of every guest.
     pub fn leaders(&self) -> Vec<(u32, i32)> {
         let register = self.lock();
         let processes = register.processes.iter();
@@ -192,17 +196,18 @@ impl Guests {
         self.lock().all.contains(&pid)
     }
 
-    /// Whether a process is a guest, and if so whether it has executed its program.
+    /// Returns whether a guest has executed its program, or `None` if `pid` is not a guest.
     pub fn process(&self, pid: u32) -> Option<bool> {
         self.lock().process(pid).map(|process| process.executed)
     }
 
-    /// Whether a guest is being stopped to go to another node.
+    /// Returns whether a guest is being stopped for a move to another node.
     pub fn is_departing(&self, pid: u32) -> bool {
         self.lock().process(pid).is_some_and(|process| process.departing)
     }
 
-    /// Does something by which the tracer has threads of a guest make calls, while all others of it are stopped.
+    /// Runs `work`, in which the tracer injects system calls into threads of a guest while its other threads
+    /// are stopped.
     pub fn inject<T>(&self, pid: u32, work: impl FnOnce() -> T) -> T {
         self.lock().set_injected(pid, true);
         let result = work();
@@ -210,12 +215,12 @@ impl Guests {
         result
     }
 
-    /// Whether the calls of a guest are the tracer's.
+    /// Returns whether the tracer is injecting system calls into a guest.
     pub fn is_injected(&self, pid: u32) -> bool {
         self.lock().process(pid).is_some_and(|process| process.injected)
     }
 
-    /// The same for a thread that is not in the register yet, because the tracer is making it.
+    /// Like `is_injected`, for a thread that the tracer is still creating and has not registered.
     pub fn is_new_thread_injected(&self, tid: i32) -> bool {
         let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).unwrap_or_default();
         let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
@@ -224,7 +229,7 @@ impl Guests {
         pid.is_some_and(|pid| self.is_injected(pid))
     }
 
-    /// A process descriptor for this guest is being made.
+    /// Records a guest's pidfd inode. Called when a pidfd for the guest is being created.
     pub fn remember_descriptors_of(&self, pid: u32) {
         let Some(leader) = self.leader_of(pid) else {
             return;
@@ -241,19 +246,19 @@ impl Guests {
         }
     }
 
-    /// The process that a process descriptor is for, also if it has ended.
+    /// Returns the pid that a pidfd refers to, even if the process has exited.
     pub fn process_of_descriptor(&self, descriptor: &Descriptor) -> Option<u32> {
         descriptor
             .process
             .or_else(|| self.lock().descriptors.get(&descriptor.inode).copied())
     }
 
-    /// The thread that the world knows as `inner`, and its process.
+    /// Returns the tid and home pid of the thread whose ID in the sandbox is `inner`.
     pub fn find_inner(&self, inner: u32) -> Option<(i32, u32)> {
         if let Some(found) = self.lock().find_inner(inner) {
             return Some(found);
         }
-        // A thread that has not been asked for before: learn the inner ids of those that are new.
+        // Cache miss: read the inner IDs of all threads that are not mapped yet.
         let unknown = self.lock().without_inner();
         for tid in unknown {
             if let Some(inner) = read_inner(tid) {
@@ -297,48 +302,48 @@ impl Register {
             .collect()
     }
 
-    /// A guest by its home pid.
+    /// Looks up a guest by its home pid.
     pub fn process(&self, pid: u32) -> Option<&Process> {
         self.processes.get(&pid)
     }
 
-    /// A guest by its home pid.
+    /// Looks up a guest by its home pid, for modification.
     pub fn process_mut(&mut self, pid: u32) -> Option<&mut Process> {
         self.processes.get_mut(&pid)
     }
 
-    /// A thread.
+    /// Looks up a thread by its tid.
     pub fn thread(&self, tid: i32) -> Option<&Thread> {
         self.threads.get(&tid)
     }
 
-    /// A thread.
+    /// Looks up a thread by its tid, for modification.
     pub fn thread_mut(&mut self, tid: i32) -> Option<&mut Thread> {
         self.threads.get_mut(&tid)
     }
 
-    /// A guest runs elsewhere: what closes here is not the deputy's to close.
+    /// Marks a guest as moved away, so that descriptors closed here stay open in its deputy.
     pub fn leave(&mut self, pid: u32) {
         if let Some(process) = self.process_mut(pid) {
             process.has_left = true;
         }
     }
 
-    /// Another guest has attached to a thread, or has let it go.
+    /// Records whether another guest is attached to a thread with `ptrace`.
     pub fn set_attached(&mut self, tid: i32, attached: bool) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.attached = attached;
         }
     }
 
-    /// A guest is to go on elsewhere, to execute a program there, or does not.
+    /// Records whether a guest is moving in order to call `execve` elsewhere.
     pub fn set_takes_copy(&mut self, pid: u32, takes_copy: bool) {
         if let Some(process) = self.process_mut(pid) {
             process.takes_copy = takes_copy;
         }
     }
 
-    /// A guest is being stopped to go to another node, or not any more.
+    /// Records whether a guest is being stopped for a move to another node.
     pub fn set_departing(&mut self, pid: u32, departing: bool) {
         if let Some(process) = self.process_mut(pid) {
             process.departing = departing;
@@ -356,7 +361,7 @@ impl Register {
         self.processes.keys().copied().collect()
     }
 
-    /// A new guest, with one thread.
+    /// Registers a new single-threaded guest.
     pub fn add_process(&mut self, pid: u32, leader: i32, executed: bool, title: u64) {
         self.all.insert(pid);
         self.count += 1;
@@ -386,7 +391,7 @@ impl Register {
         self.threads.insert(leader, Thread::new(pid));
     }
 
-    /// A guest has forked: its child has the same program, descriptors and dispositions.
+    /// Copies the parent's executable, duplicated handles and `SIGCHLD` disposition to a forked child.
     pub fn inherit(&mut self, parent: u32, child: u32) {
         let parents = self.processes.get(&parent).map(|parent| {
             (
@@ -401,7 +406,7 @@ impl Register {
         }
     }
 
-    /// Two guests have one table of descriptors.
+    /// Records that two guests share a descriptor table.
     pub fn note_shared_descriptors(&mut self, pids: [u32; 2]) {
         for pid in pids {
             if let Some(process) = self.processes.get_mut(&pid) {
@@ -410,7 +415,7 @@ impl Register {
         }
     }
 
-    /// A new thread of a guest.
+    /// Registers a new thread of a guest.
     pub fn add_thread(&mut self, pid: u32, tid: i32) {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.threads.push(tid);
@@ -418,7 +423,7 @@ impl Register {
         }
     }
 
-    /// A thread has ended. Gives the call it waited in.
+    /// Removes an exited thread and returns its pending forwarded call, if any.
     pub fn remove_thread(&mut self, tid: i32) -> Option<u64> {
         let thread = self.threads.remove(&tid)?;
         self.inner.retain(|_, known| *known != tid);
@@ -428,7 +433,7 @@ impl Register {
         thread.call
     }
 
-    /// A guest has ended; its threads have been removed.
+    /// Removes an exited guest. Its threads must already have been removed.
     pub fn remove_process(&mut self, pid: u32) {
         self.processes.remove(&pid);
     }

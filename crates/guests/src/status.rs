@@ -1,11 +1,12 @@
-//! What `/proc` shows of a guest: its names, arguments and limits. Reading the arguments touches the guest's memory.
+//! Reads a guest's command name, arguments and limits from `/proc`. Reading the arguments accesses guest
+//! memory.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 
 use afield_link::control::ARGUMENTS_BYTES_MAX;
 
-/// All that a process has in memory, what it shares included.
+/// Returns the resident set size of a process, including shared pages.
 pub fn resident_bytes(pid: i32) -> u64 {
     let pages = std::fs::read_to_string(format!("/proc/{pid}/statm"))
         .ok()
@@ -13,14 +14,14 @@ pub fn resident_bytes(pid: i32) -> u64 {
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
-/// The arguments that a process shows.
+/// Reads the command line of a process, truncated to `ARGUMENTS_BYTES_MAX`.
 pub fn arguments_of(tid: i32) -> io::Result<Vec<u8>> {
     let mut arguments = std::fs::read(format!("/proc/{tid}/cmdline"))?;
     arguments.truncate(ARGUMENTS_BYTES_MAX);
     Ok(arguments)
 }
 
-/// By which arguments are remembered.
+/// Hashes a command line for change detection.
 pub fn digest(arguments: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     arguments.hash(&mut hasher);
@@ -37,13 +38,14 @@ pub fn name_of(tid: i32) -> Option<Vec<u8>> {
     Some(name)
 }
 
-/// A process's limits by their numbers (`RLIMIT_*`), soft and hard: the kernel lists them in that order.
+/// Returns the soft and hard limits of a process, indexed by `RLIMIT_*` (the order in which the kernel lists
+/// them).
 pub fn limits_of(tid: i32) -> io::Result<Vec<(u64, u64)>> {
     let text = std::fs::read_to_string(format!("/proc/{tid}/limits"))?;
     Ok(text.lines().skip(1).filter_map(limit_in).collect())
 }
 
-/// Of `Max open files            1024                 524288               files`.
+/// Parses a line such as `Max open files            1024                 524288               files`.
 fn limit_in(line: &str) -> Option<(u64, u64)> {
     const NAME_LENGTH: usize = 26;
     let mut values = line

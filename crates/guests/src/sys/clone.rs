@@ -1,54 +1,55 @@
-//! Making processes with properties that `fork` cannot give.
+//! Process creation with `clone3` options that `fork` lacks.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Longest wait for threads that have ended.
+/// Maximum wait for joined threads to finish exiting.
 const LEAVING_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// `struct clone_args` of clone3(2), version 2 (88 bytes).
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CloneArguments {
-    /// `CLONE_*`.
+    /// `CLONE_*` flags.
     pub flags: u64,
-    /// Where to put a pidfd.
+    /// Address at which to store a pidfd.
     pub pidfd: u64,
-    /// Where to put the child's tid in the child.
+    /// Address at which to store the child's tid, in the child's memory.
     pub child_tid: u64,
-    /// Where to put the child's tid in the parent.
+    /// Address at which to store the child's tid, in the parent's memory.
     pub parent_tid: u64,
-    /// Signal to the parent at the child's end.
+    /// Signal sent to the parent when the child exits.
     pub exit_signal: u64,
-    /// Lowest byte of the child's stack, 0 for the parent's.
+    /// Lowest address of the child's stack, or 0 to use the parent's.
     pub stack: u64,
-    /// Bytes of the stack.
+    /// Stack size in bytes.
     pub stack_size: u64,
     /// Thread-local storage.
     pub tls: u64,
-    /// Array of wished tids, innermost pid namespace first.
+    /// Address of the array of requested tids, innermost pid namespace first.
     pub set_tid: u64,
-    /// Elements of it.
+    /// Number of elements in `set_tid`.
     pub set_tid_size: u64,
     /// Target cgroup.
     pub cgroup: u64,
 }
 
-/// Bytes of [`CloneArguments`].
+/// Size of [`CloneArguments`] in bytes.
 pub const CLONE_ARGUMENTS_BYTES: usize = size_of::<CloneArguments>();
 
-/// Forks with `flags` (no `CLONE_VM`), optionally with a chosen pid. Returns 0 in the child, its pid in the parent.
+/// Forks with `flags` (except `CLONE_VM`), optionally with a chosen pid. Returns 0 in the child and the
+/// child's pid in the parent.
 ///
 /// # Errors
-/// Those of clone3(2); `EEXIST` if the pid is taken; `EBUSY` if the process has more than one thread, since the child would
-/// find what the others were holding for ever held.
+/// The errors of clone3(2), including `EEXIST` if the pid is taken. `EBUSY` if the process is multithreaded,
+/// because locks held by other threads would never be released in the child.
 ///
 /// # References
 /// clone(2)
 pub fn fork_with(flags: u64, exit_signal: i32, pid: Option<u32>) -> io::Result<u32> {
-    // A thread that has been joined may still be on its way out of the kernel, where it holds nothing any more.
+    // A joined thread may still be exiting in the kernel, but holds no locks by then.
     let deadline = Instant::now() + LEAVING_TIME_MAX;
     while !is_alone() {
         if Instant::now() >= deadline {
@@ -68,16 +69,17 @@ pub fn fork_with(flags: u64, exit_signal: i32, pid: Option<u32>) -> io::Result<u
         set_tid_size: u64::from(pid.is_some()),
         ..CloneArguments::default()
     };
-    // SAFETY: the structure outlives the call and has the size that is passed; without CLONE_VM the child has a copy
-    // of everything, its single thread continuing here.
+    // SAFETY: the structure outlives the call and has the size passed. Without CLONE_VM the child has its own
+    // copy of all memory, and its only thread continues here.
     let result = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, CLONE_ARGUMENTS_BYTES) };
     super::check(result).map(|pid| pid as u32)
 }
 
-/// Whether the calling thread is its process's only one. `/proc` is not asked: in a world that is home's, and far away.
+/// Returns whether the calling process is single-threaded. Avoids `/proc`, which in a sandbox is served
+/// remotely by home.
 ///
 /// # References
-/// unshare(2): with this flag it does nothing, but that it fails in a process of several threads.
+/// unshare(2): `CLONE_THREAD` has no effect, but fails in a multithreaded process.
 fn is_alone() -> bool {
     // SAFETY: takes no pointers, and changes nothing.
     unsafe { libc::unshare(libc::CLONE_THREAD) == 0 }

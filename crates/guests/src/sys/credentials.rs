@@ -1,9 +1,9 @@
-//! Who a guest is: ids, capabilities, limits.
+//! A guest's user and group IDs, capabilities and resource limits.
 
 use std::io;
 
-/// `SECBIT_NOROOT | SECBIT_NO_SETUID_FIXUP` and their locks: user id 0 means nothing special to the node's kernel, and
-/// changing ids neither gives nor takes capabilities. Identity is home's to judge.
+/// `SECBIT_NOROOT | SECBIT_NO_SETUID_FIXUP` and their lock bits. The node's kernel then gives uid 0 no
+/// privileges, and changing IDs does not affect capabilities. Home checks permissions.
 const SECURE_BITS: libc::c_ulong = 0b1111;
 
 const CAP_CHOWN: u32 = 0;
@@ -19,8 +19,8 @@ const CAP_SYS_ADMIN: u32 = 21;
 const CAP_CHECKPOINT_RESTORE: u32 = 40;
 const CAP_LAST: u32 = 63;
 
-/// What guests keep, in their own user namespace: choosing pids for their children, and everything with which the
-/// node's kernel would otherwise judge a file operation, or a change of the root directory, before home does.
+/// Capabilities that guests retain in their user namespace. They allow choosing children's pids, and bypass
+/// the node kernel's permission checks on file operations and `chroot`, which are left to home.
 const GUEST_CAPABILITIES: u64 = 1 << CAP_CHOWN
     | 1 << CAP_DAC_OVERRIDE
     | 1 << CAP_DAC_READ_SEARCH
@@ -31,37 +31,38 @@ const GUEST_CAPABILITIES: u64 = 1 << CAP_CHOWN
     | 1 << CAP_SYS_CHROOT
     | 1 << CAP_CHECKPOINT_RESTORE;
 
-/// Has the calling thread ask for files as a guest does. A page of a guest's memory may be one of a file that is not here yet: FUSE takes no request from an id
-/// that the world does not know, as those of a session that runs as root are.
+/// Sets the calling thread's fsuid and fsgid to those of a guest. Accessing guest memory may fault in a file
+/// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a session
+/// running as root.
 pub fn ask_for_files_as(guest: i32) -> io::Result<()> {
     let status = afield_link::machine::read_proc(format!("/proc/{guest}/status"))?;
     for (name, call) in [("Gid:", libc::SYS_setfsgid), ("Uid:", libc::SYS_setfsuid)] {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         let id = line.and_then(|line| line.split_whitespace().last()?.parse::<u32>().ok());
         let id = id.ok_or(io::ErrorKind::InvalidData)?;
-        // SAFETY: integers only. It says what the id was, and changes it for this thread alone.
+        // SAFETY: integers only. The call returns the previous ID and affects only this thread.
         unsafe { libc::syscall(call, id) };
     }
     Ok(())
 }
 
-/// Ends [`ask_for_files_as`].
+/// Restores the fsuid and fsgid after [`ask_for_files_as`].
 pub fn ask_for_files_as_before() {
-    // SAFETY: integers only, and this thread's alone. The effective ids are always allowed.
+    // SAFETY: integers only, and only this thread is affected. The effective IDs are always permitted.
     unsafe {
         libc::syscall(libc::SYS_setfsuid, libc::geteuid());
         libc::syscall(libc::SYS_setfsgid, libc::getegid());
     }
 }
 
-/// Makes ids and capabilities independent of each other, for good.
+/// Permanently makes capabilities independent of user IDs.
 pub fn detach_ids_from_capabilities() -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::prctl(libc::PR_SET_SECUREBITS, SECURE_BITS) }.into()).map(drop)
 }
 
-/// The arguments of `capset` for the calling thread: a header of two words; then the lower halves of the effective, permitted and inheritable
-/// capabilities, and their upper halves.
+/// Builds `capset` arguments for the calling thread: a two-word header, the low halves of the effective,
+/// permitted and inheritable sets, then their high halves.
 fn capability_sets(sets: [u64; 3]) -> [u32; 8] {
     const VERSION: u32 = 0x2008_0522;
     let [effective, permitted, inheritable] = sets;
@@ -80,28 +81,30 @@ fn capabilities_of(tid: i32) -> Option<[u64; 3]> {
     Some([set("CapEff:")?, set("CapPrm:")?, set("CapInh:")?])
 }
 
-/// Whether a thread may use any System V object of its world, whatever its mode.
+/// Returns whether a thread has `CAP_IPC_OWNER`, which bypasses permission checks on the sandbox's System V
+/// objects.
 pub fn owns_ipc(tid: i32) -> bool {
     capabilities_of(tid).is_some_and(|[effective, ..]| effective & 1 << CAP_IPC_OWNER != 0)
 }
 
-/// The arguments of `capset` by which a thread gives that up; the data follows the header, of [`CAPABILITY_HEADER_BYTES`].
+/// Builds the `capset` arguments that drop a thread's `CAP_IPC_OWNER`. The data follows a header of
+/// [`CAPABILITY_HEADER_BYTES`].
 pub fn without_ipc(tid: i32) -> Option<[u32; 8]> {
     let sets = capabilities_of(tid)?;
     Some(capability_sets(sets.map(|set| set & !(1 << CAP_IPC_OWNER))))
 }
 
-/// Whether `capset` leaves it that, by the first word of its data.
+/// Returns whether a `capset` call retains `CAP_IPC_OWNER`, given the first word of its data.
 pub fn keeps_ipc(effective: u32) -> bool {
     effective & 1 << CAP_IPC_OWNER != 0
 }
 
-/// Bytes of the header that `capset` reads.
+/// Size of the `capset` header in bytes.
 pub const CAPABILITY_HEADER_BYTES: u64 = 8;
 
-/// Prepares for the guest's capabilities: they are what is left after the next `execve` and every later one. Until then
-/// the caller keeps `CAP_SYS_ADMIN`, with which a filter is installed without no-new-privileges. `ipc_owner`: it may use any System V object at home, and
-/// so in its world.
+/// Arranges that exactly the guest capabilities survive the next and every later `execve`. Until then the
+/// caller retains `CAP_SYS_ADMIN`, to install a seccomp filter without `no_new_privs`. `ipc_owner` adds
+/// `CAP_IPC_OWNER`, for a process that has it at home.
 pub fn keep_guest_capabilities(ipc_owner: bool) -> io::Result<()> {
     let kept = GUEST_CAPABILITIES | u64::from(ipc_owner) << CAP_IPC_OWNER;
     for capability in (0..=CAP_LAST).filter(|bit| kept & (1 << bit) == 0) {
@@ -111,7 +114,7 @@ pub fn keep_guest_capabilities(ipc_owner: bool) -> io::Result<()> {
     }
     let own = kept | 1 << CAP_SYS_ADMIN;
     let sets = capability_sets([own, own, kept]);
-    // SAFETY: a header and two elements of data, as this version has them.
+    // SAFETY: a header and two data elements, as this ABI version requires.
     super::check(unsafe { libc::syscall(libc::SYS_capset, sets.as_ptr(), sets[2..].as_ptr()) })?;
     for capability in (0..=CAP_LAST).filter(|bit| kept & (1 << bit) != 0) {
         // SAFETY: integers only.
@@ -129,7 +132,8 @@ pub fn keep_guest_capabilities(ipc_owner: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets all ids; groups first, while that is still allowed.
+/// Sets the real, effective and saved user and group IDs. Group IDs are set first, while that is still
+/// permitted.
 pub fn set_ids(ids: [u32; 6]) -> io::Result<()> {
     // SAFETY: integers only; raw calls, since the caller has one thread.
     unsafe {
@@ -139,7 +143,8 @@ pub fn set_ids(ids: [u32; 6]) -> io::Result<()> {
     Ok(())
 }
 
-/// As [`set_ids`], but ids that are right already are left alone: a world that maps one id cannot set others.
+/// Like [`set_ids`], but does nothing if the IDs already match. A sandbox that maps a single ID cannot set
+/// others.
 pub fn set_ids_if_changed(ids: [u32; 6]) -> io::Result<()> {
     let mut own = [0u32; 6];
     let [
@@ -158,8 +163,8 @@ pub fn set_ids_if_changed(ids: [u32; 6]) -> io::Result<()> {
     if own == ids { Ok(()) } else { set_ids(ids) }
 }
 
-/// No program that the process executes gains rights by that. On the node none could (nothing is mounted with set-user-id in
-/// force); with this the process may be given more filters later. What the guest hears about it is home's answer.
+/// Sets `no_new_privs`, so that more seccomp filters can be added later. Nothing is lost, because all mounts
+/// in the sandbox are `nosuid`. A guest that queries the flag gets home's value.
 pub fn gain_nothing() -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) }.into()).map(drop)
@@ -171,7 +176,7 @@ pub fn clear_groups() -> io::Result<()> {
     super::check(unsafe { libc::syscall(libc::SYS_setgroups, 0, 0) }).map(drop)
 }
 
-/// Sets one resource limit as far as the node's own hard limit allows.
+/// Sets a resource limit, clamped to the node's hard limit if that cannot be raised.
 pub fn set_limit(resource: u32, soft: u64, hard: u64) -> io::Result<()> {
     let set = |soft, hard| {
         let limit = libc::rlimit {
@@ -195,7 +200,7 @@ pub fn set_limit(resource: u32, soft: u64, hard: u64) -> io::Result<()> {
     }
 }
 
-/// Lets a thread's process lock as much memory as it likes. Only root may.
+/// Removes the `RLIMIT_MEMLOCK` limit of a thread's process. Requires root.
 pub fn lift_memory_limit(tid: i32) -> io::Result<()> {
     let none = libc::rlimit64 {
         rlim_cur: UNLIMITED,
@@ -206,7 +211,7 @@ pub fn lift_memory_limit(tid: i32) -> io::Result<()> {
     super::check(result.into()).map(drop)
 }
 
-/// No limit.
+/// The value of an unlimited resource limit.
 pub const UNLIMITED: u64 = libc::RLIM_INFINITY;
 
 fn exchange_file_limit(tid: i32, new: Option<libc::rlimit64>) -> io::Result<libc::rlimit64> {
@@ -215,18 +220,18 @@ fn exchange_file_limit(tid: i32, new: Option<libc::rlimit64>) -> io::Result<libc
         rlim_max: 0,
     };
     let new = new.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: a live structure, and one or none.
+    // SAFETY: `old` is a live structure, and `new` is one or null.
     let result = unsafe { libc::prlimit64(tid, libc::RLIMIT_FSIZE, new, &raw mut old) };
     super::check(result.into())?;
     Ok(old)
 }
 
-/// The soft limit on the size of files of a thread's process (0: the caller's).
+/// Returns the soft `RLIMIT_FSIZE` of a thread's process, or of the caller if `tid` is 0.
 pub fn file_limit(tid: i32) -> io::Result<u64> {
     Ok(exchange_file_limit(tid, None)?.rlim_cur)
 }
 
-/// Sets it, as far as the hard limit allows, which stays.
+/// Sets the soft `RLIMIT_FSIZE` of a thread's process, clamped to the hard limit, which is unchanged.
 pub fn set_file_limit(tid: i32, soft: u64) -> io::Result<()> {
     let old = exchange_file_limit(tid, None)?;
     exchange_file_limit(

@@ -1,12 +1,12 @@
-//! What files are that other processes have open, without opening them.
+//! Identifies files that other processes have open, without opening them.
 
 use std::ffi::CStr;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
-/// Kind of the handles that FUSE gives out: a node id, high half first, and its generation.
+/// Type of FUSE file handles, which hold an inode ID (high half first) and a generation.
 const FUSE_KIND: i32 = 0x81;
 
-/// The kernel's `struct file_handle`, with room for FUSE's.
+/// The kernel's `struct file_handle`, sized for a FUSE handle.
 #[derive(Debug, Default)]
 #[repr(C)]
 struct Handle {
@@ -15,13 +15,13 @@ struct Handle {
     words: [u32; 3],
 }
 
-/// The mount of the file to which a path leads, links followed, and its node id if it is FUSE's; `None` if it is not, or cannot be
-/// reached. FUSE's server is not asked.
+/// Returns the mount ID and FUSE inode ID of `path`, following symlinks, or `None` if it is unreachable or
+/// not on FUSE. Sends no request to the FUSE server.
 pub fn fuse_node(path: &CStr) -> Option<(u64, u64)> {
     fuse_node_at(libc::AT_FDCWD, path, libc::AT_SYMLINK_FOLLOW)
 }
 
-/// The same of an open file.
+/// Returns the mount ID and FUSE inode ID of an open file, or `None` if it is not on FUSE.
 pub fn fuse_node_of(file: BorrowedFd<'_>) -> Option<(u64, u64)> {
     fuse_node_at(file.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
 }
@@ -32,7 +32,7 @@ fn fuse_node_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)>
         ..Handle::default()
     };
     let mut mount = 0i32;
-    // SAFETY: the path ends with NUL; the handle has room for as many bytes as it says, which the kernel does not exceed.
+    // SAFETY: the path is NUL-terminated, and the kernel writes at most the capacity that the handle states.
     let outcome = unsafe {
         libc::syscall(
             libc::SYS_name_to_handle_at,

@@ -1,7 +1,7 @@
-//! Guest memory, read and written from outside.
+//! Reads and writes guest memory from another process.
 //!
-//! A page of it may be a page of a home file that is not here yet: touching it then waits for the file door. No thread
-//! that the file door needs may call anything in this module.
+//! An access may fault in a page of one of home's files and then blocks on the FUSE server. Threads that the
+//! FUSE server depends on must not call into this module.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -12,8 +12,9 @@ use super::credentials;
 
 const PAGE: u64 = 4096;
 
-/// Makes a copy again that has failed, asking for files as the guest does: a page may be one of a file that is not here yet, and FUSE takes no request from
-/// an id that the world does not know, as those of a session that runs as root are.
+/// Retries a copy that failed with `EFAULT`, using the guest's fsuid and fsgid. The copy may fault in a file
+/// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a session
+/// running as root.
 fn as_guest<T>(tid: i32, error: io::Error, copy: impl Fn() -> io::Result<T>) -> io::Result<T> {
     if error.raw_os_error() != Some(libc::EFAULT) {
         return Err(error);
@@ -40,7 +41,7 @@ pub fn read(tid: i32, address: u64, target: &mut [u8]) -> io::Result<()> {
             iov_base: (address.wrapping_add(done as u64)) as *mut libc::c_void,
             iov_len: rest.len(),
         };
-        // SAFETY: `local` describes memory that is ours for writing; the kernel checks the remote side.
+        // SAFETY: `local` describes memory that we may write; the kernel checks the remote side.
         let copy =
             || super::check(unsafe { libc::process_vm_readv(tid, &local, 1, &remote, 1, 0) } as libc::c_long);
         match copy().or_else(|error| as_guest(tid, error, copy))? {
@@ -66,7 +67,7 @@ pub fn read_to(tid: i32, address: u64, room: &Room<'_>) -> io::Result<()> {
             iov_base: (address.wrapping_add(done as u64)) as *mut libc::c_void,
             iov_len: room.length() - done,
         };
-        // SAFETY: `local` is what is left of the room; the kernel checks the remote side.
+        // SAFETY: `local` is the unfilled part of `room`; the kernel checks the remote side.
         let copy =
             || super::check(unsafe { libc::process_vm_readv(tid, &local, 1, &remote, 1, 0) } as libc::c_long);
         match copy().or_else(|error| as_guest(tid, error, copy))? {
@@ -85,7 +86,7 @@ pub fn write(tid: i32, address: u64, source: &[u8]) -> io::Result<()> {
     write_from(tid, address, source.into())
 }
 
-/// The same from anywhere.
+/// Writes all of `source`, which need not be a slice, to guest memory at `address`.
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be written.
@@ -113,7 +114,7 @@ pub fn write_from(tid: i32, address: u64, source: Data<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// What can be read of `length` bytes from `address` on, up to the first page that cannot.
+/// Reads up to `length` bytes of guest memory at `address`, stopping at the first unreadable page.
 pub fn read_while_mapped(tid: i32, address: u64, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while bytes.len() < length {
@@ -127,10 +128,10 @@ pub fn read_while_mapped(tid: i32, address: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Reads a NUL-terminated string of at most `length_max` bytes (without the NUL).
+/// Reads a NUL-terminated string of at most `length_max` bytes (excluding the NUL).
 ///
 /// # Errors
-/// `EFAULT` if it cannot be read, `ENAMETOOLONG` if no NUL is found in time.
+/// `EFAULT` if the string is unreadable, `ENAMETOOLONG` if it is too long.
 pub fn read_string(tid: i32, address: u64, length_max: usize) -> io::Result<Vec<u8>> {
     let mut string = Vec::new();
     let mut at = address;
@@ -151,7 +152,7 @@ pub fn read_string(tid: i32, address: u64, length_max: usize) -> io::Result<Vec<
     Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG))
 }
 
-/// Reads into a head, and what does not fit there into a room, both by one call: as a FUSE device gives its requests.
+/// Reads into `head` and then `room` with a single `readv`, as a FUSE device requires for a request.
 pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], room: &Room<'_>) -> io::Result<usize> {
     let pieces = [
         libc::iovec {
@@ -163,12 +164,12 @@ pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], room: &Room<'_>) -> io::
             iov_len: room.length(),
         },
     ];
-    // SAFETY: both pieces are alive during the call, which writes no more to them than their lengths.
+    // SAFETY: both buffers outlive the call, which writes at most their lengths.
     let count = unsafe { libc::readv(file.as_raw_fd(), pieces.as_ptr(), 2) };
     super::check(count as libc::c_long).map(|count| count as usize)
 }
 
-/// Writes a head and data to a descriptor, both by one call: as a FUSE device wants its replies.
+/// Writes `head` and `data` with a single `writev`, as a FUSE device requires for a reply.
 pub fn write_both(file: BorrowedFd<'_>, head: &[u8], data: Data<'_>) -> io::Result<()> {
     let pieces = [
         libc::iovec {
@@ -181,7 +182,7 @@ pub fn write_both(file: BorrowedFd<'_>, head: &[u8], data: Data<'_>) -> io::Resu
         },
     ];
     loop {
-        // SAFETY: both pieces are alive during the call, which only reads them.
+        // SAFETY: both buffers outlive the call, which only reads them.
         let count = unsafe { libc::writev(file.as_raw_fd(), pieces.as_ptr(), 2) };
         match super::check(count as libc::c_long) {
             Ok(_) => return Ok(()),

@@ -1,4 +1,4 @@
-//! The node's dealings with its kernel that no library wraps: one file per facility, everything unsafe is here.
+//! Kernel interfaces that no library wraps, one file per facility. All of the crate's unsafe code is here.
 
 pub mod clone;
 pub mod credentials;
@@ -17,7 +17,7 @@ use std::io;
 
 pub use afield_link::sys::compare;
 
-/// Turns the kernel's convention (-1 and errno, through the C library) into a result.
+/// Converts a libc return value (-1 and errno on failure) into a `Result`.
 pub(crate) fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     if result == -1 {
         Err(io::Error::last_os_error())

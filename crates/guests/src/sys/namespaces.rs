@@ -1,4 +1,4 @@
-//! Namespaces, mounts and names of a world.
+//! Namespaces, mounts and host names of a sandbox.
 
 use std::ffi::CStr;
 use std::io;
@@ -8,8 +8,8 @@ use std::path::Path;
 /// `_IOR(229, 0, uint32_t)`, as in `linux/fuse.h`.
 const FUSE_DEV_IOC_CLONE: libc::c_ulong = 0x8004_e500;
 
-/// Ends with its parent: `SIGKILL` when the parent's thread that made the caller ends. `parent` is who that is; if it
-/// is gone already the call fails with `ESRCH`.
+/// Requests `SIGKILL` when the thread that forked the caller exits. Fails with `ESRCH` if the expected
+/// `parent` has already exited.
 pub fn die_with_parent(parent: Option<u32>) -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) }.into())?;
@@ -20,35 +20,36 @@ pub fn die_with_parent(parent: Option<u32>) -> io::Result<()> {
     Ok(())
 }
 
-/// Leaves namespaces of the given `CLONE_NEW*` kinds for fresh ones.
+/// Moves the caller into new namespaces of the given `CLONE_NEW*` kinds.
 pub fn unshare(flags: i32) -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::unshare(flags) }.into()).map(drop)
 }
 
-/// Gives the calling thread descriptors of its own, of which it keeps only duplicates of these, in their order, and standard error.
+/// Gives the calling thread a private descriptor table with only standard error and duplicates of
+/// `descriptors`. Returns the duplicates in order.
 pub fn keep_only(descriptors: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
     unshare(libc::CLONE_FILES)?;
     let mut kept = Vec::with_capacity(descriptors.len());
     for descriptor in descriptors {
-        // SAFETY: numbers; if nothing is open under it the call fails.
+        // SAFETY: integers only; the call fails if the descriptor is not open.
         kept.push(
             super::check(unsafe { libc::fcntl(*descriptor, libc::F_DUPFD_CLOEXEC, 3) }.into())? as RawFd,
         );
     }
     let error = [libc::STDERR_FILENO];
     super::process::close_all_but(kept.iter().copied().chain(error).collect());
-    // SAFETY: just made, and nobody else's: no other thread has this table.
+    // SAFETY: the descriptors were just created, and no other thread shares this table.
     Ok(kept
         .into_iter()
         .map(|kept| unsafe { OwnedFd::from_raw_fd(kept) })
         .collect())
 }
 
-/// Makes a freshly opened FUSE device another one of a connection that is mounted.
+/// Attaches a newly opened FUSE device to the connection of `mounted`.
 pub fn join_connection(device: BorrowedFd<'_>, mounted: BorrowedFd<'_>) -> io::Result<()> {
     let number = mounted.as_raw_fd() as u32;
-    // SAFETY: the request reads one live number.
+    // SAFETY: the ioctl reads one live integer.
     super::check(unsafe { libc::ioctl(device.as_raw_fd(), FUSE_DEV_IOC_CLONE, &number) }.into()).map(drop)
 }
 
@@ -74,7 +75,7 @@ pub fn mount(source: &CStr, target: &CStr, kind: &CStr, flags: u64, data: &CStr)
     super::check(result.into()).map(drop)
 }
 
-/// Makes the current directory the root and lets go of the old root.
+/// Makes the current directory the root and detaches the old root.
 pub fn pivot_here() -> io::Result<()> {
     // SAFETY: constant NUL-terminated strings.
     super::check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) })?;
@@ -85,7 +86,7 @@ pub fn pivot_here() -> io::Result<()> {
     super::check(unsafe { libc::chdir(c"/".as_ptr()) }.into()).map(drop)
 }
 
-/// Names the UTS namespace.
+/// Sets the host and domain name of the UTS namespace.
 pub fn set_names(host: &str, domain: &str) -> io::Result<()> {
     // SAFETY: pointer and length of live strings.
     unsafe {
@@ -95,7 +96,7 @@ pub fn set_names(host: &str, domain: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Changes root-relative state of a guest to be: working directory.
+/// Changes the working directory of a process that is about to become a guest.
 pub fn change_directory(path: &Path) -> io::Result<()> {
     std::env::set_current_dir(path)
 }

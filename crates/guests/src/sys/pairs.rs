@@ -1,4 +1,4 @@
-//! Looking at what waits in sockets of UNIX pairs, without taking it.
+//! Inspects data queued in UNIX socket pairs without consuming it.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -7,7 +7,7 @@ use afield_abi::sockets::CONTROL_HEAD_BYTES;
 
 use super::check;
 
-/// Bytes of what has been sent on a socket and not been received at its other end, with what the kernel needs for it (`SIOCOUTQ`).
+/// Returns the bytes sent on a socket that its peer has not received, including kernel overhead (`SIOCOUTQ`).
 ///
 /// # References
 /// unix(7)
@@ -23,7 +23,7 @@ pub fn weight_sent(socket: BorrowedFd<'_>) -> io::Result<usize> {
 pub fn has_filter(socket: BorrowedFd<'_>) -> bool {
     const SO_GET_FILTER: i32 = 26;
     let mut count: libc::socklen_t = 0;
-    // SAFETY: without room for an instruction the kernel writes none, only their count.
+    // SAFETY: with a zero length the kernel writes only the instruction count.
     let outcome = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -33,31 +33,31 @@ pub fn has_filter(socket: BorrowedFd<'_>) -> bool {
             &raw mut count,
         )
     };
-    // One of another kind cannot be read back.
+    // The call fails for an eBPF filter, which cannot be read back.
     outcome != 0 || count != 0
 }
 
-/// Something that waits in a socket.
+/// The result of peeking at a socket's receive queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiting {
-    /// Bytes that were copied.
+    /// Number of bytes copied.
     pub count: usize,
-    /// There is more of this message.
+    /// Whether the message was truncated.
     pub is_cut: bool,
-    /// The process whose credentials came with it, as far as it has some.
+    /// Pid of the sender, if the message carried credentials.
     pub sender: Option<i32>,
 }
 
-/// Of ancillary data with a `struct ucred`.
+/// Size of a control message that holds a `struct ucred`.
 const CONTROL_BYTES: usize = CONTROL_HEAD_BYTES + 12;
 
-/// Copies what waits: of a stream as much as there is room for, otherwise one message. `None` if nothing does. The socket has to pass
-/// credentials (`SO_PASSCRED`), by which an empty message is told from none.
+/// Peeks at one message, or at as much stream data as fits in `room`. Returns `None` if nothing is queued.
+/// The socket must have `SO_PASSCRED` set, which distinguishes an empty message from no message.
 ///
 /// # References
 /// recvmsg(2), unix(7)
 pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<Option<Waiting>> {
-    // There is no room for descriptors.
+    // Sized for credentials only, so that no descriptors are received.
     #[repr(C, align(8))]
     struct Control([u8; CONTROL_BYTES]);
     let mut control = Control([0; CONTROL_BYTES]);
@@ -72,7 +72,7 @@ pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<Option<Waitin
     message.msg_control = control.0.as_mut_ptr().cast();
     message.msg_controllen = control.0.len();
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC;
-    // SAFETY: the structure and everything that it points to live during the call, with the lengths it says.
+    // SAFETY: the structure and its buffers outlive the call and have the stated lengths.
     let count = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, flags) };
     let count = match check(count as libc::c_long) {
         Ok(count) => count as usize,
@@ -107,7 +107,7 @@ mod tests {
         one.send(b"").unwrap();
         let first = peek(other.as_fd(), &mut room).unwrap().unwrap();
         assert_eq!((first.count, first.is_cut), (0, false));
-        // It was sent when its receiver wanted to know by whom.
+        // The receiver already had `SO_PASSCRED` set when the message was sent.
         assert_eq!(first.sender, Some(std::process::id() as i32));
         other.recv(&mut room).unwrap();
         one.send(b"longer").unwrap();

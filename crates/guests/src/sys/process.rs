@@ -1,23 +1,23 @@
-//! Processes on their way to be something else: what they close, place, reset and execute.
+//! Process setup between `fork` and `execve`: descriptors, signals, scheduling and execution.
 
 use std::ffi::CString;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-/// Ends the calling process without running anything of the process it was forked from.
+/// Exits without running destructors or exit handlers inherited across `fork`.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: does not return.
     unsafe { libc::_exit(code) }
 }
 
-/// Lets go of a child that has ended, of whatever kind, and says which.
+/// Reaps one exited child of any kind without blocking, and returns its pid.
 pub fn reap_one() -> Option<u32> {
     // SAFETY: no pointers.
     let pid = unsafe { libc::waitpid(-1, std::ptr::null_mut(), libc::WNOHANG | libc::__WALL) };
     (pid > 0).then_some(pid as u32)
 }
 
-/// Waits until a child, of whatever kind, has ended, and lets go of it.
+/// Waits for a child of any kind to exit and reaps it.
 pub fn wait_for_end(child: u32) {
     // SAFETY: no pointers.
     while unsafe { libc::waitpid(child as i32, std::ptr::null_mut(), libc::__WALL) } == -1
@@ -25,39 +25,40 @@ pub fn wait_for_end(child: u32) {
     {}
 }
 
-/// Closes descriptors `first` to `last`. For a forked process that has no more use for what its maker had open: no
-/// value that owns one of them may be used (or dropped) afterwards.
+/// Closes descriptors `first` to `last`. Intended for a forked child that discards inherited descriptors:
+/// values that own them must not be used or dropped afterwards.
 pub fn close_range(first: u32, last: u32) -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }
 
-/// Closes all descriptors but these. The same holds for values that own one.
+/// Closes all descriptors except `keep`. Values that own a closed descriptor must not be used or dropped
+/// afterwards.
 pub fn close_all_but(mut keep: Vec<RawFd>) {
     keep.sort_unstable();
     let mut first = 0;
     for number in keep.into_iter().map(|number| number as u32).chain([u32::MAX]) {
         if number > first {
-            // What cannot be closed is not open.
+            // A descriptor that cannot be closed is not open.
             let _ = close_range(first, number - 1);
         }
         first = number.saturating_add(1);
     }
 }
 
-/// A descriptor by its number, for a process that has just put it there.
+/// Borrows a descriptor that the calling process has just installed at `number`.
 pub fn borrow(number: u32) -> BorrowedFd<'static> {
-    // SAFETY: what the process has placed stays open until it executes its program; if there is nothing, the kernel says so.
+    // SAFETY: installed descriptors stay open until `execve`; the kernel rejects a number that is not open.
     unsafe { BorrowedFd::borrow_raw(number as RawFd) }
 }
 
-/// Gives an open file another number, which will outlast `execve`. Whatever had that number is closed.
+/// Duplicates `file` to descriptor `number` without close-on-exec, closing any descriptor already there.
 pub fn place(file: impl AsFd, number: RawFd) -> io::Result<()> {
-    // SAFETY: integers only; the caller places descriptors of a process that is about to execute.
+    // SAFETY: integers only; the caller is setting up the descriptors of a process about to call `execve`.
     super::check(unsafe { libc::dup2(file.as_fd().as_raw_fd(), number) }.into()).map(drop)
 }
 
-/// Every signal's default action, but for those that are ignored (bit `n - 1` for signal `n`).
+/// Ignores the signals in `ignored` (bit `n - 1` for signal `n`) and resets all others to the default action.
 pub fn set_dispositions(ignored: u64) {
     for signal in 1..=64 {
         let action = if ignored & super::signals::bit(signal) != 0 {
@@ -65,7 +66,7 @@ pub fn set_dispositions(ignored: u64) {
         } else {
             libc::SIG_DFL
         };
-        // Fails for SIGKILL, SIGSTOP and the C library's own, for which there is nothing to do.
+        // Fails harmlessly for SIGKILL, SIGSTOP and the signals that libc reserves.
         // SAFETY: neither disposition is a function.
         unsafe { libc::signal(signal, action) };
     }
@@ -86,7 +87,7 @@ pub fn set_blocked(blocked: u64) -> io::Result<()> {
     super::check(result).map(drop)
 }
 
-/// Executes a program; returns only why it could not.
+/// Executes a program. Returns only on failure.
 pub fn execute(program: &[u8], arguments: &[Vec<u8>], environment: &[Vec<u8>]) -> io::Error {
     let strings = |list: &[Vec<u8>]| -> Result<Vec<CString>, _> {
         list.iter().map(|bytes| CString::new(bytes.as_slice())).collect()
@@ -108,9 +109,9 @@ pub fn execute(program: &[u8], arguments: &[Vec<u8>], environment: &[Vec<u8>]) -
     io::Error::last_os_error()
 }
 
-/// Executes a program that is here and no file; returns only why it could not.
+/// Executes an in-memory program image through a memfd. Returns only on failure.
 pub fn execute_bytes(program: &[u8]) -> io::Error {
-    /// Since Linux 6.3 systems may want this to be said.
+    /// Marks a memfd as executable. May be required since Linux 6.3.
     const MFD_EXEC: libc::c_uint = 0x10;
     let make = |flags| {
         // SAFETY: the name ends with NUL.
@@ -118,7 +119,7 @@ pub fn execute_bytes(program: &[u8]) -> io::Error {
     };
     let made = make(libc::MFD_CLOEXEC | MFD_EXEC).or_else(|_| make(libc::MFD_CLOEXEC));
     let file = match made {
-        // SAFETY: the descriptor is new, and nobody else's.
+        // SAFETY: the descriptor is new and has no other owner.
         Ok(number) => unsafe { OwnedFd::from_raw_fd(number as RawFd) },
         Err(error) => return error,
     };
@@ -140,11 +141,11 @@ pub fn execute_bytes(program: &[u8]) -> io::Error {
     io::Error::last_os_error()
 }
 
-/// Sets a process's priority, but none above the caller's own.
+/// Sets the nice value of a process, clamped so that its priority does not exceed the caller's.
 pub fn set_priority(process: i32, nice: i8) -> io::Result<()> {
     // SAFETY: integers only.
     let result = unsafe {
-        // -1 is a priority as well as an error; the own one can always be had.
+        // -1 is a valid priority here: reading the caller's own cannot fail.
         let own = libc::getpriority(libc::PRIO_PROCESS, 0);
         let nice = libc::c_int::from(nice).clamp(own.min(19), 19);
         libc::setpriority(libc::PRIO_PROCESS, process as u32, nice)
@@ -152,37 +153,37 @@ pub fn set_priority(process: i32, nice: i8) -> io::Result<()> {
     super::check(result.into()).map(drop)
 }
 
-/// Has a thread, and all that it will start, compute only when nobody else wants a CPU.
+/// Sets `SCHED_IDLE` on a thread, so that it and its future children use only idle CPU time.
 pub fn compute_when_idle(thread: i32) -> io::Result<()> {
     set_policy(thread, libc::SCHED_IDLE)
 }
 
-/// Ends that.
+/// Restores a thread's scheduling policy to `SCHED_OTHER`.
 pub fn compute_as_usual(thread: i32) -> io::Result<()> {
     set_policy(thread, libc::SCHED_OTHER)
 }
 
 fn set_policy(thread: i32, policy: i32) -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the structure is the call's.
+    // SAFETY: the structure is live and of the type that the call expects.
     let result = unsafe { libc::sched_setscheduler(thread, policy, &raw const parameters) };
     super::check(result.into()).map(drop)
 }
 
-/// The processor time that a process has used, all its threads together, in nanoseconds; `None` if it is gone.
+/// Returns the CPU time used by all threads of a process, in nanoseconds, or `None` if it no longer exists.
 pub fn processor_time_ns(pid: i32) -> Option<i128> {
     const SCHEDULED: libc::clockid_t = 2;
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the structure is the call's.
+    // SAFETY: the structure is live and of the type that the call expects.
     let outcome = unsafe { libc::clock_gettime(!pid << 3 | SCHEDULED, &raw mut time) };
     (outcome == 0).then(|| i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec))
 }
 
-/// Whether a thread that closes a file does so by itself, and gets the answer; if not, its process is ending, or executing another program,
-/// and has nothing left of the one before.
+/// Returns whether a thread still has program code mapped. This distinguishes an explicit `close`, whose
+/// result the thread sees, from an implicit one during exit or `execve`.
 pub fn has_program(tid: i32) -> bool {
     const CODE_PAGES: usize = 3;
     let memory = std::fs::read_to_string(format!("/proc/{tid}/statm")).unwrap_or_default();
@@ -192,13 +193,13 @@ pub fn has_program(tid: i32) -> bool {
         .is_some_and(|pages| pages != "0")
 }
 
-/// What a thread does, as `ps` shows it (`R`, `S`, `Z`, …); `None` if it is gone. `/proc/TID/stat` says the same, but not while a program is
-/// being executed there, and that may wait for who asks.
+/// Returns a thread's state as `ps` shows it (`R`, `S`, `Z`, …), or `None` if it no longer exists. Avoids
+/// `/proc/TID/stat`, which blocks during an `execve` that may in turn be waiting for the caller.
 pub fn state(tid: i32) -> Option<u8> {
     status(tid, "State:")?.bytes().next()
 }
 
-/// How often a thread has waited for something; `None` if it is gone.
+/// Returns a thread's number of voluntary context switches, or `None` if it no longer exists.
 pub fn waits(tid: i32) -> Option<u64> {
     status(tid, "voluntary_ctxt_switches:")?.parse().ok()
 }

@@ -1,25 +1,25 @@
-//! ptrace(2), as the tracer's thread uses it. Threads are named by their id in the session's pid namespace.
+//! ptrace(2) wrappers for the tracer thread. Thread IDs are in the session's pid namespace.
 
 use std::io;
 
 /// Registers of a stopped thread.
 pub type Registers = libc::user_regs_struct;
 
-/// A stop or end that `wait` reports.
+/// A stop or exit reported by `wait4`.
 #[derive(Debug, Clone, Copy)]
 pub struct Waited {
-    /// Which thread.
+    /// ID of the thread that stopped or exited.
     pub tid: i32,
     /// The wait status.
     pub status: i32,
-    /// Resource use; of the whole process if it is a process that ended.
+    /// Resource usage. Covers the whole process if the process exited.
     pub usage: libc::rusage,
 }
 
-/// `PTRACE_EVENT_STOP`, which the C library's header does not name.
+/// `PTRACE_EVENT_STOP`, which the C library's header does not define.
 pub const EVENT_STOP: i32 = 128;
 
-// Requests that the C library's header does not name.
+// Requests that the C library's header does not define.
 const GET_SIGNAL_MASK: libc::c_uint = 0x420a;
 const SET_SIGNAL_MASK: libc::c_uint = 0x420b;
 
@@ -48,13 +48,13 @@ pub fn interrupt(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
 }
 
-/// Has a stopped thread stop once more when it is about to end.
+/// Enables `PTRACE_O_TRACEEXIT` on a stopped thread, so that it stops again before it exits.
 pub fn tell_of_end(tid: i32) -> io::Result<()> {
     let options = OPTIONS | libc::PTRACE_O_TRACEEXIT;
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize).map(drop)
 }
 
-/// Whether a thread has stopped there.
+/// Returns whether a thread is in a `PTRACE_EVENT_EXIT` stop.
 pub fn is_at_its_end(tid: i32) -> bool {
     const CODE: i32 = libc::SIGTRAP | libc::PTRACE_EVENT_EXIT << 8;
     signal_info(tid).is_ok_and(|info| info[8..12] == CODE.to_ne_bytes())
@@ -70,29 +70,29 @@ pub fn resume_to_call_end(tid: i32, signal: i32) -> io::Result<()> {
     request(libc::PTRACE_SYSCALL, tid, 0, signal as usize).map(drop)
 }
 
-/// The message of the event the thread stopped for.
+/// Returns the message of the ptrace event at which a thread stopped.
 pub fn event_message(tid: i32) -> io::Result<u64> {
     let mut message: libc::c_ulong = 0;
     request(libc::PTRACE_GETEVENTMSG, tid, 0, &raw mut message as usize)?;
     Ok(message)
 }
 
-/// All zero.
+/// Returns a zeroed register set.
 pub fn no_registers() -> Registers {
     // SAFETY: the structure is plain integers, for which zeros are valid.
     unsafe { std::mem::zeroed() }
 }
 
-/// Registers of a stopped thread.
+/// Reads the registers of a stopped thread.
 pub fn registers(tid: i32) -> io::Result<Registers> {
     let mut registers = no_registers();
     request(libc::PTRACE_GETREGS, tid, 0, &raw mut registers as usize)?;
     Ok(registers)
 }
 
-/// A set of registers of a stopped thread, by its number in core dumps (`NT_PRSTATUS`).
+/// Reads a register set of a stopped thread. `kind` is an ELF note type such as `NT_PRSTATUS`.
 pub fn register_set(tid: i32, kind: u64) -> io::Result<Vec<u8>> {
-    /// More than any processor has.
+    /// Larger than any processor's register set.
     const BYTES_MAX: usize = 64 << 10;
     let mut registers = vec![0; BYTES_MAX];
     let mut room = libc::iovec {
@@ -104,7 +104,7 @@ pub fn register_set(tid: i32, kind: u64) -> io::Result<Vec<u8>> {
     Ok(registers)
 }
 
-/// Changes registers of a stopped thread.
+/// Sets the registers of a stopped thread.
 pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     request(
         libc::PTRACE_SETREGS,
@@ -115,22 +115,22 @@ pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     .map(drop)
 }
 
-/// The signals that a stopped thread blocks; bit `n - 1` for signal `n`.
+/// Returns the signal mask of a stopped thread, with bit `n - 1` for signal `n`.
 pub fn blocked(tid: i32) -> io::Result<u64> {
     let mut set = 0u64;
     request(GET_SIGNAL_MASK, tid, size_of::<u64>(), &raw mut set as usize)?;
     Ok(set)
 }
 
-/// Changes them.
+/// Sets the signal mask of a stopped thread.
 pub fn set_blocked(tid: i32, set: u64) -> io::Result<()> {
     request(SET_SIGNAL_MASK, tid, size_of::<u64>(), &raw const set as usize).map(drop)
 }
 
-/// Where a stopped thread has registered restartable sequences (rseq), if it has.
+/// Returns the address of a stopped thread's restartable sequences (rseq) area, if registered.
 pub fn sequence_area(tid: i32) -> Option<u64> {
     const GET_RSEQ_CONFIGURATION: libc::c_uint = 0x420f;
-    // Its address, its size, a signature and flags.
+    // Address, size, signature and flags.
     let mut configuration = [0u64; 3];
     let size = size_of_val(&configuration);
     request(
@@ -160,12 +160,12 @@ pub fn set_signal_info(tid: i32, info: &[u8; 128]) -> io::Result<()> {
 #[repr(C, align(8))]
 struct Info([u8; 128]);
 
-/// The next stop or end of a thread that the calling thread traces, without waiting for one.
+/// Returns the next stop or exit among the calling thread's tracees, without blocking.
 pub fn next_stop() -> io::Result<Option<Waited>> {
     let mut status = 0;
     // SAFETY: plain integers, for which zeros are valid.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // Only the calling thread's: init is a child of another.
+    // `__WNOTHREAD` excludes init, which is another thread's child.
     let flags = libc::__WALL | libc::__WNOTHREAD | libc::WNOHANG;
     // SAFETY: both pointers are to live locals.
     let tid = unsafe { libc::wait4(-1, &mut status, flags, &mut usage) };
@@ -177,12 +177,13 @@ pub fn next_stop() -> io::Result<Option<Waited>> {
     }
 }
 
-/// Whether a call has ended with what the kernel makes it again for: `-ERESTARTSYS` to `-ERESTART_RESTARTBLOCK`.
+/// Returns whether a system call result is a kernel restart code (`-ERESTARTSYS` to
+/// `-ERESTART_RESTARTBLOCK`).
 pub fn is_made_again(result: i64) -> bool {
     (-516..=-512).contains(&result)
 }
 
-/// A thread's registers at the end of a call, as they were when it was about to make it.
+/// Rewinds registers taken at system call exit to just before the `syscall` instruction.
 pub fn before_call(after: &Registers) -> Registers {
     Registers {
         rip: after.rip - 2,

@@ -1,4 +1,4 @@
-//! The notify door's kernel side: seccomp user notifications.
+//! Seccomp user notifications, the kernel interface of the syscall supervisor.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -11,17 +11,17 @@ use afield_abi::filter::SockFilter;
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 pub struct Notification {
-    /// Names the waiting call to the kernel.
+    /// The kernel's ID for the pending call.
     pub id: u64,
     /// The waiting thread, in the session's pid namespace.
     pub tid: u32,
-    /// Zero.
+    /// Always zero.
     pub flags: u32,
     /// System call number.
     pub number: i32,
     /// `AUDIT_ARCH_*`.
     pub arch: u32,
-    /// Where the call was made.
+    /// Instruction pointer at the time of the call.
     pub instruction_pointer: u64,
     /// Argument registers.
     pub arguments: [u64; 6],
@@ -55,7 +55,7 @@ const RESPONSE_CONTINUE: u32 = 1;
 const ADD_AT_NUMBER: u32 = 1;
 const ADD_AND_ANSWER: u32 = 2;
 
-/// How a notified call is answered.
+/// The response to a seccomp notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     /// The call returns this value, or this negated errno.
@@ -64,19 +64,19 @@ pub enum Answer {
     Continue,
 }
 
-/// What a wait for notifications brought.
+/// The outcome of waiting for a seccomp notification.
 #[derive(Debug, Clone, Copy)]
 pub enum Received {
-    /// A call.
+    /// A system call was intercepted.
     Call(Notification),
-    /// None in time.
+    /// The wait timed out.
     Nothing,
-    /// No process has the filter any more.
+    /// No process uses the filter any more.
     End,
 }
 
-/// Installs a filter on the calling thread and returns its listener. The thread's kernel must let it: either
-/// `CAP_SYS_ADMIN` in its user namespace or no-new-privileges.
+/// Installs a seccomp filter on the calling thread and returns its listener. Requires `CAP_SYS_ADMIN` in the
+/// thread's user namespace, or `no_new_privs`.
 pub fn install(filter: &[SockFilter]) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Program {
@@ -101,20 +101,20 @@ pub fn install(filter: &[SockFilter]) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(listener as RawFd) })
 }
 
-/// The supervisor's end of a filter.
+/// The notification descriptor of a seccomp filter.
 #[derive(Debug)]
 pub struct Listener {
     descriptor: OwnedFd,
-    /// Under which it is known, to init too.
+    /// ID by which the session and init refer to this listener.
     number: u32,
-    /// Nobody is answered while it is held.
+    /// Blocks all responses while write-locked.
     gate: RwLock<()>,
 }
 
 impl Listener {
     /// Adopts a listener descriptor.
     pub fn new(descriptor: OwnedFd, number: u32) -> Self {
-        // Hand the CPU over to the guest at an answer. Older kernels do not know it and do without.
+        // Switch directly to the guest when responding. Older kernels reject the flag, which is harmless.
         // SAFETY: an ioctl on our descriptor with an integer argument.
         unsafe { libc::ioctl(descriptor.as_raw_fd(), IOCTL_SET_FLAGS, SYNC_WAKE_UP) };
         Self {
@@ -124,7 +124,7 @@ impl Listener {
         }
     }
 
-    /// Under which it is known.
+    /// Returns the ID by which the session and init refer to this listener.
     pub fn number(&self) -> u32 {
         self.number
     }
@@ -142,7 +142,7 @@ impl Listener {
                 tv_nsec: limit.subsec_nanos().into(),
             });
             let limit = limit.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-            // SAFETY: one pollfd and a time or none, alive during the call; no set of signals.
+            // SAFETY: one pollfd and an optional timeout, both alive during the call; no signal mask.
             let ready = unsafe { libc::ppoll(&mut poll, 1, limit, std::ptr::null()) };
             match super::check(libc::c_long::from(ready)) {
                 Ok(0) => return Ok(Received::Nothing),
@@ -154,7 +154,7 @@ impl Listener {
                 return Ok(Received::End);
             }
             let mut notification = Notification::default();
-            // SAFETY: the structure is the kernel's, zeroed as it demands.
+            // SAFETY: the structure has the kernel's layout and is zeroed, as required.
             let result =
                 unsafe { libc::ioctl(self.descriptor.as_raw_fd(), IOCTL_RECV, &raw mut notification) };
             match super::check(libc::c_long::from(result)) {
@@ -166,12 +166,12 @@ impl Listener {
         }
     }
 
-    /// Keeps all who wait from being answered.
+    /// Blocks all responses to notifications until the guard is dropped.
     pub fn hold(&self) -> RwLockWriteGuard<'_, ()> {
         self.gate.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a notification. False if its thread is gone.
+    /// Responds to a notification. Returns false if its thread no longer exists.
     pub fn answer(&self, id: u64, answer: Answer) -> io::Result<bool> {
         let _gate = self.gate.read().unwrap_or_else(PoisonError::into_inner);
         let response = match answer {
@@ -203,10 +203,11 @@ impl Listener {
         }
     }
 
-    /// Gives the waiting process a copy of a descriptor, at its lowest free number; with `answer` the call returns that number.
+    /// Installs a duplicate of `descriptor` at the notifying process's lowest free number. If `answer` is
+    /// set, the pending call returns that number.
     ///
     /// # Errors
-    /// `EMFILE` if it has no room, `ENOENT` if it is gone.
+    /// `EMFILE` if the process's descriptor table is full, `ENOENT` if the process no longer exists.
     pub fn add_descriptor(
         &self,
         id: u64,
@@ -223,10 +224,10 @@ impl Listener {
         )
     }
 
-    /// Puts a copy of a descriptor into the place of the one that the waiting process has under a number.
+    /// Replaces descriptor `number` of the notifying process with a duplicate of `descriptor`.
     ///
     /// # Errors
-    /// `ENOENT` if it is gone.
+    /// `ENOENT` if the process no longer exists.
     pub fn replace_descriptor(
         &self,
         id: u64,
@@ -271,7 +272,8 @@ impl Listener {
         super::check(libc::c_long::from(result)).map(|number| number as i32)
     }
 
-    /// True while the call still waits, so that what was read of its thread's memory was really that thread's.
+    /// Returns whether a notification is still pending, which proves that memory read earlier belonged to its
+    /// thread.
     pub fn is_waiting(&self, id: u64) -> bool {
         // SAFETY: a pointer to a live integer.
         unsafe { libc::ioctl(self.descriptor.as_raw_fd(), IOCTL_ID_VALID, &raw const id) == 0 }
@@ -287,14 +289,16 @@ pub fn steal_descriptor(pidfd: BorrowedFd<'_>, number: RawFd) -> io::Result<Owne
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Copies descriptor `number` of a process. If it is a file of the world's root, only a process of the world may hold it.
+/// Duplicates descriptor `number` of a process. Only processes inside the sandbox may hold files of its root
+/// file system.
 pub fn descriptor_of(leader: i32, number: RawFd) -> io::Result<OwnedFd> {
     let pid = rustix::process::Pid::from_raw(leader).ok_or(io::ErrorKind::InvalidInput)?;
     let pidfd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
     steal_descriptor(std::os::fd::AsFd::as_fd(&pidfd), number)
 }
 
-/// Asks for a lock of the open file behind descriptor `number` of a process that starts at this byte, without taking it: by a process of the world, which holds the file meanwhile.
+/// Issues `F_OFD_GETLK` for the byte at `start` on descriptor `number` of a process. Must be called inside
+/// the sandbox, because it briefly holds the file.
 pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let mut lock = libc::flock {
@@ -309,7 +313,8 @@ pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
     super::check(result.into()).map(drop)
 }
 
-/// Sets `O_DIRECT` on the open file behind descriptor `number` of a process: by a process of the world, which holds it meanwhile.
+/// Sets `O_DIRECT` on descriptor `number` of a process. Must be called inside the sandbox, because it briefly
+/// holds the file.
 pub fn set_direct(leader: i32, number: RawFd) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let flags = rustix::fs::fcntl_getfl(&file)?;

@@ -4,9 +4,9 @@ use std::io;
 
 use crate::quota::Slot;
 
-/// Lines of zeros, the same for this process and all that it forks. They are never given back.
+/// Maps `count` zeroed slots, shared with all processes forked later. They are never unmapped.
 pub fn shared_slots(count: usize) -> io::Result<&'static [Slot]> {
-    // SAFETY: a fresh mapping that nothing else refers to; the kernel chooses where.
+    // SAFETY: creates a new mapping, at an address that the kernel chooses.
     let place = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -20,6 +20,6 @@ pub fn shared_slots(count: usize) -> io::Result<&'static [Slot]> {
     if place == libc::MAP_FAILED {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the mapping is page-aligned, as long as this, stays for ever, and zeros are a valid value of atomics.
+    // SAFETY: the mapping is page-aligned, large enough and never unmapped, and zero is valid for atomics.
     Ok(unsafe { std::slice::from_raw_parts(place.cast(), count) })
 }

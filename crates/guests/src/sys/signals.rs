@@ -1,8 +1,8 @@
-//! Signals to guests, and what a guest's kernel state says about them.
+//! Sends signals to guests and reads their signal state.
 
 use std::io;
 
-/// Signal sets, bit `n - 1` for signal `n`.
+/// Returns a signal's bit in a signal set: bit `n - 1` for signal `n`.
 pub const fn bit(signal: i32) -> u64 {
     1 << (signal - 1)
 }
@@ -11,17 +11,17 @@ pub use afield_abi::siginfo::INFO_BYTES;
 
 /// Offsets in the kernel's 128-byte `siginfo_t` on 64-bit machines.
 pub mod info {
-    /// `si_signo`.
+    /// Offset of `si_signo`.
     pub const SIGNAL: usize = 0;
-    /// `si_code`.
+    /// Offset of `si_code`.
     pub const CODE: usize = 8;
-    /// `si_pid` of signals that a process sends.
+    /// Offset of `si_pid`, for signals sent by a process.
     pub const PID: usize = 16;
-    /// `si_value` of queued signals.
+    /// Offset of `si_value`, for queued signals.
     pub const VALUE: usize = 24;
 }
 
-/// A siginfo of a queued signal with a value of ours.
+/// Builds an `SI_QUEUE` siginfo that carries `value`.
 pub fn queued_info(signal: i32, value: u64) -> [u8; 128] {
     let mut info = [0; 128];
     info[info::SIGNAL..info::SIGNAL + 4].copy_from_slice(&signal.to_ne_bytes());
@@ -50,15 +50,16 @@ pub fn queue_to_thread(process: i32, thread: i32, signal: i32, siginfo: &[u8; IN
     super::check(result).map(drop)
 }
 
-/// Sends a plain signal.
+/// Sends a signal to a process with kill(2).
 pub fn kill(process: i32, signal: i32) -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::kill(process, signal) }.into()).map(drop)
 }
 
-/// Blocks every signal in the calling thread (and those it makes): sessions take signals by descriptor.
+/// Blocks all signals in the calling thread and the threads it spawns. Sessions receive signals through a
+/// signalfd.
 pub fn block_all() -> io::Result<()> {
-    // SAFETY: a set that sigfillset initialises, no old set wanted.
+    // SAFETY: `sigfillset` initialises the set, and the old set may be null.
     let result = unsafe {
         let mut set = std::mem::zeroed();
         libc::sigfillset(&mut set);
@@ -74,17 +75,17 @@ pub fn block_all() -> io::Result<()> {
 /// The kernel's view of a thread's signals, from `/proc/TID/status`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct State {
-    /// Pending for the thread or its process.
+    /// Signals pending for the thread or its process.
     pub pending: u64,
-    /// Blocked by the thread.
+    /// Signals blocked by the thread.
     pub blocked: u64,
-    /// Ignored by the process.
+    /// Signals ignored by the process.
     pub ignored: u64,
-    /// Handled by the process.
+    /// Signals for which the process has a handler.
     pub caught: u64,
 }
 
-/// Signals whose default action is nothing.
+/// Signals that are ignored by default.
 const DEFAULT_NOTHING: u64 =
     bit(libc::SIGCHLD) | bit(libc::SIGCONT) | bit(libc::SIGURG) | bit(libc::SIGWINCH);
 
@@ -92,7 +93,7 @@ const DEFAULT_NOTHING: u64 =
 pub const STOPS: u64 = bit(libc::SIGSTOP) | bit(libc::SIGTSTP) | bit(libc::SIGTTIN) | bit(libc::SIGTTOU);
 
 impl State {
-    /// Reads the state of a thread.
+    /// Reads the signal state of a thread.
     pub fn of(tid: i32) -> io::Result<Self> {
         let text = afield_link::machine::read_proc(format!("/proc/{tid}/status"))?;
         let mut state = Self::default();
@@ -112,12 +113,12 @@ impl State {
         Ok(state)
     }
 
-    /// Those of `set` that would interrupt the thread in a system call.
+    /// Returns the signals in `set` that would interrupt a system call of the thread.
     pub fn interrupting(&self, set: u64) -> u64 {
         set & !self.blocked & !self.ignored & (self.caught | !DEFAULT_NOTHING)
     }
 
-    /// Whether the signal is dropped when it is sent: its action is nothing, and it is not blocked.
+    /// Returns whether the kernel discards the signal when it is sent, because it is ignored and not blocked.
     pub fn drops(&self, signal: i32) -> bool {
         let bit = bit(signal);
         let nothing = self.ignored | DEFAULT_NOTHING & !self.caught;
@@ -130,7 +131,8 @@ impl State {
     }
 }
 
-/// A non-blocking descriptor that is readable when a child or guest has stopped or ended. `SIGCHLD` must be blocked.
+/// Creates a non-blocking signalfd that becomes readable when a child or guest stops or exits. `SIGCHLD` must
+/// be blocked.
 pub fn child_descriptor() -> io::Result<std::os::fd::OwnedFd> {
     use std::os::fd::FromRawFd;
     // SAFETY: the set is initialised before use, and the descriptor is new and ours.
@@ -144,10 +146,10 @@ pub fn child_descriptor() -> io::Result<std::os::fd::OwnedFd> {
     }
 }
 
-/// Blocks these signals in the calling thread and gives a non-blocking descriptor that reports them: see [`taken`].
+/// Blocks `signals` in the calling thread and returns a non-blocking signalfd for them. See [`taken`].
 pub fn block_and_watch(signals: &[i32]) -> io::Result<std::os::fd::OwnedFd> {
     use std::os::fd::FromRawFd;
-    // SAFETY: the set is initialised before use; the descriptor is new, and nobody else's.
+    // SAFETY: the set is initialised before use; the descriptor is new and has no other owner.
     unsafe {
         let mut set = std::mem::zeroed();
         libc::sigemptyset(&mut set);
@@ -167,17 +169,17 @@ pub fn block_and_watch(signals: &[i32]) -> io::Result<std::os::fd::OwnedFd> {
     }
 }
 
-/// Takes the signals that have come to such a descriptor.
+/// Reads up to 16 pending signals from a signalfd.
 pub fn taken(descriptor: impl std::os::fd::AsFd) -> Vec<i32> {
     const RECORD: usize = size_of::<libc::signalfd_siginfo>();
     let mut records = [0; 16 * RECORD];
     let count = rustix::io::read(descriptor, &mut records).unwrap_or(0);
-    // The number comes first.
+    // `ssi_signo` is the first field.
     let number = |record: &[u8]| i32::from_ne_bytes([record[0], record[1], record[2], record[3]]);
     records[..count].chunks_exact(RECORD).map(number).collect()
 }
 
-/// Sends a plain signal to one thread.
+/// Sends a signal to one thread with tgkill(2).
 pub fn kill_thread(process: i32, thread: i32, signal: i32) -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::syscall(libc::SYS_tgkill, process, thread, signal) }).map(drop)

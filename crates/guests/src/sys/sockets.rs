@@ -1,4 +1,4 @@
-//! Descriptors and identities over Unix sockets.
+//! Passes descriptors and credentials over Unix sockets.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -32,7 +32,7 @@ pub fn send_with(socket: &UnixStream, bytes: &[u8], descriptor: BorrowedFd<'_>) 
     }
 }
 
-/// Most descriptors that the kernel passes at once (`SCM_MAX_FD`).
+/// Maximum number of descriptors in one message (`SCM_MAX_FD`).
 pub const PASSED_MAX: usize = 253;
 
 /// Sends one byte with at most [`PASSED_MAX`] descriptors.
@@ -49,17 +49,17 @@ pub fn send_many(socket: BorrowedFd<'_>, descriptors: &[BorrowedFd<'_>]) -> io::
     Ok(sent.map(drop)?)
 }
 
-/// A socket in which a descriptor waits, to be received with one byte.
+/// Returns a new socket whose receive queue holds one byte with `descriptor` attached.
 pub fn holding(descriptor: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let (to, from) = UnixStream::pair()?;
     send_with(&to, b"d", descriptor)?;
     Ok(from.into())
 }
 
-/// What came with some bytes.
+/// The length and ancillary data of a received message.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// Count of bytes, 0 at the end.
+    /// Number of bytes received; 0 at end of stream.
     pub count: usize,
     /// A descriptor, if one was sent.
     pub descriptor: Option<OwnedFd>,
@@ -67,7 +67,7 @@ pub struct Received {
     pub sender: Option<i32>,
 }
 
-/// Receives bytes with at most one descriptor and the sender's identity.
+/// Receives bytes with at most one descriptor and the sender's credentials.
 pub fn receive_with(socket: &UnixStream, bytes: &mut [u8]) -> io::Result<Received> {
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
@@ -95,20 +95,20 @@ pub fn receive_with(socket: &UnixStream, bytes: &mut [u8]) -> io::Result<Receive
     Ok(received)
 }
 
-/// Copies what has come on a connection, without taking it or waiting for it.
+/// Peeks at a connection's received data without blocking.
 pub fn peek(connection: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
     let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
     Ok(rustix::net::recv(connection, bytes, flags)?.0)
 }
 
-/// Takes as many bytes as `room` has that have come on a TCP connection, which are not copied there.
+/// Discards up to `room.len()` received bytes from a TCP connection without copying them.
 pub fn discard(connection: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<usize> {
     let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;
     let (copied, taken) = rustix::net::recv(connection, room, flags)?;
     Ok(copied.max(taken))
 }
 
-/// Asks the kernel to attach the sender's identity to what is received.
+/// Enables `SO_PASSCRED`, so that received messages carry the sender's credentials.
 pub fn pass_credentials(socket: &UnixStream) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_socket_passcred(socket, true)?)
 }
