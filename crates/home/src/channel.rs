@@ -1,7 +1,9 @@
-//! Frames over a Unix socket between the agent and a deputy or client, some of them with a descriptor.
+//! Framed messages over a Unix socket between the agent and a deputy or client. A frame may carry a
+//! descriptor.
 //!
-//! The framing is the link's ([`afield_link::frame`]). Descriptors travel as `SCM_RIGHTS` with the first byte of their
-//! frame; the kernel keeps their order, so that the receiver takes the next one whenever a message says it has one.
+//! The framing is the same as on the link ([`afield_link::frame`]). A descriptor is sent as `SCM_RIGHTS` with
+//! the first byte of its frame. The kernel preserves their order, so the receiver dequeues the next
+//! descriptor whenever a message declares one.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -20,31 +22,31 @@ use rustix::net::{
 use serde::Serialize;
 use thiserror::Error;
 
-/// Bytes asked of the kernel at once.
+/// Size of the receive buffer.
 const READ_BYTES: usize = 16 << 10;
 
-/// Descriptors that may wait for the message which they belong to. A peer that sends more is no peer of ours.
+/// Maximum number of received descriptors not yet claimed by a message. Exceeding it is a protocol error.
 const DESCRIPTORS_PENDING_MAX: usize = 64;
 
-/// Why a channel is of no more use.
+/// A fatal error on a channel.
 #[derive(Debug, Error)]
 pub enum ChannelError {
-    /// The other side closed it.
+    /// The peer closed the channel.
     #[error("the other side closed the channel")]
     Closed,
-    /// The socket failed.
+    /// A socket operation failed.
     #[error("channel: {0}")]
     Io(#[from] io::Error),
-    /// The bytes are not frames.
+    /// A frame is malformed or too long.
     #[error("channel: {0}")]
     Frame(#[from] FrameError),
-    /// A message could not be understood.
+    /// A message could not be encoded or decoded.
     #[error("channel: {0}")]
     Wire(#[from] wire::WireError),
-    /// More descriptors than messages.
+    /// The peer sent too many descriptors that no message claims.
     #[error("channel: descriptors without their messages")]
     Descriptors,
-    /// A message came without the descriptor that it announces.
+    /// A message arrived without the descriptor it declares.
     #[error("channel: a message came without its descriptor")]
     Missing,
 }
@@ -55,32 +57,33 @@ impl From<Errno> for ChannelError {
     }
 }
 
-/// What one look at the socket brought.
+/// The outcome of one read from a channel's socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Received {
-    /// Bytes.
+    /// Some bytes were received.
     Some,
-    /// Nothing yet.
+    /// No data is available yet.
     Nothing,
-    /// The end.
+    /// The peer closed the channel.
     End,
 }
 
-/// The receiving half: call [`receive`](Self::receive), then [`next_frame`](Self::next_frame) until it gives `None`.
+/// The receiving half of a channel. Call [`receive`](Self::receive), then [`next_frame`](Self::next_frame)
+/// until it returns `None`.
 #[derive(Debug, Default)]
 pub struct Incoming {
-    /// Bytes as they came, made with the first.
+    /// The receive buffer, allocated on first use.
     buffer: Box<[u8]>,
-    /// The part of `buffer` that is not spent.
+    /// The unconsumed part of `buffer`.
     range: Range<usize>,
-    /// A frame longer than the buffer, as far as it has come: it is read straight to its place.
+    /// A partially received frame that is larger than `buffer`. The rest is read directly into its payload.
     long: Option<(Head, Vec<u8>)>,
-    /// Received and not yet taken, oldest first.
+    /// Received descriptors not yet claimed by a message, oldest first.
     descriptors: VecDeque<OwnedFd>,
 }
 
 impl Incoming {
-    /// Takes what the socket has. With `wait` it sleeps until there is something.
+    /// Reads the available data from `socket`. If `wait` is set, blocks until data arrives.
     pub fn receive(&mut self, socket: BorrowedFd<'_>, wait: bool) -> Result<Received, ChannelError> {
         let mut flags = RecvFlags::CMSG_CLOEXEC;
         if !wait {
@@ -89,7 +92,7 @@ impl Incoming {
         if let Some((head, payload)) = &mut self.long
             && payload.capacity() == head.length
         {
-            // Descriptors come with a frame's first byte, which is here.
+            // Plain `recv` suffices: descriptors come with a frame's first byte, which was already read.
             let got = retry_on_intr(|| rustix::net::recv(socket, spare_capacity(payload), flags));
             return match got {
                 Ok((0, _)) | Err(Errno::CONNRESET) => Ok(Received::End),
@@ -101,7 +104,7 @@ impl Incoming {
         if self.buffer.is_empty() {
             self.buffer = vec![0; READ_BYTES].into_boxed_slice();
         }
-        // What is left is the beginning of a frame.
+        // Move the remaining partial frame to the start of the buffer.
         self.buffer.copy_within(self.range.clone(), 0);
         self.range = 0..self.range.len();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
@@ -129,7 +132,7 @@ impl Incoming {
         Ok(Received::Some)
     }
 
-    /// The next whole frame, if it is here.
+    /// Returns the next frame if it has been received completely.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, ChannelError> {
         if let Some((head, mut payload)) = self.long.take() {
             let missing = (head.length - payload.len()).min(self.range.len());
@@ -160,7 +163,7 @@ impl Incoming {
         Ok(None)
     }
 
-    /// Waits for a whole frame.
+    /// Blocks until a complete frame has been received.
     pub fn wait_frame(&mut self, socket: BorrowedFd<'_>) -> Result<Frame, ChannelError> {
         loop {
             if let Some(frame) = self.next_frame()? {
@@ -168,19 +171,19 @@ impl Incoming {
             }
             match self.receive(socket, true)? {
                 Received::Some => {}
-                // A receive timeout on the socket looks like this.
+                // The socket's receive timeout expired.
                 Received::Nothing => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
                 Received::End => return Err(ChannelError::Closed),
             }
         }
     }
 
-    /// Descriptors whose messages have not been taken yet.
+    /// Returns the received descriptors that no message has claimed yet.
     pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.descriptors.iter().map(AsFd::as_fd)
     }
 
-    /// The descriptor of the message just taken, whose contents say that it has one.
+    /// Takes the descriptor of the message just read. Call only if that message declares one.
     pub fn take_descriptor(&mut self) -> Result<OwnedFd, ChannelError> {
         self.descriptors.pop_front().ok_or(ChannelError::Missing)
     }
@@ -194,8 +197,8 @@ fn frame_of(head: Head, payload: Vec<u8>) -> Frame {
     }
 }
 
-/// Sends a whole frame whose payload is the concatenation of `parts`; waits while the peer's buffer is full. Frames
-/// of several threads mix unless the caller holds a lock.
+/// Sends a frame whose payload is the concatenation of `parts`, blocking while the socket buffer is full.
+/// Concurrent callers must hold a lock, or their frames may interleave.
 pub fn send(
     socket: BorrowedFd<'_>,
     kind: Kind,
@@ -236,7 +239,7 @@ pub fn send_control<T: Serialize>(
     send(socket, Kind::Control, id, &[&payload], descriptor)
 }
 
-/// Sends a few bytes, which are no frame, with a descriptor.
+/// Sends a few unframed bytes with an optional descriptor.
 pub fn send_bytes(
     socket: BorrowedFd<'_>,
     bytes: &[u8],
@@ -246,7 +249,7 @@ pub fn send_bytes(
     Ok(())
 }
 
-/// One `sendmsg`, without `SIGPIPE`.
+/// Calls `sendmsg` once, suppressing `SIGPIPE`.
 fn send_some(
     socket: BorrowedFd<'_>,
     slices: &[IoSlice<'_>],
@@ -257,33 +260,33 @@ fn send_some(
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = descriptor.map(|descriptor| [descriptor]);
     if let Some(descriptors) = &descriptors {
-        // There is room: the space is made for one.
+        // Cannot fail: the buffer is sized for one descriptor.
         control.push(SendAncillaryMessage::ScmRights(descriptors));
     }
     rustix::net::sendmsg(socket, slices, &mut control, flags | SendFlags::NOSIGNAL)
 }
 
-/// The agent's sending half: never waits, keeps what the socket does not take.
+/// The agent's non-blocking sending half of a channel. Queues data that the socket does not accept.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    /// What is left, oldest first. A descriptor goes with the first byte of its piece.
+    /// Queued frames, oldest first. A descriptor is sent with the first byte of its frame.
     pieces: VecDeque<Piece>,
-    /// Bytes in `pieces`.
+    /// Number of unsent bytes in `pieces`.
     pending_bytes: usize,
-    /// Nothing is sent yet.
+    /// Whether sending is suspended until `send_first` is called.
     held: bool,
 }
 
 #[derive(Debug)]
 struct Piece {
     bytes: Vec<u8>,
-    /// Bytes of it that are gone.
+    /// Number of bytes already sent.
     start: usize,
     descriptor: Option<OwnedFd>,
 }
 
 impl Outgoing {
-    /// Takes a frame. Call [`flush`](Self::flush) then.
+    /// Queues a frame. Call [`flush`](Self::flush) to send it.
     pub fn push(
         &mut self,
         kind: Kind,
@@ -304,12 +307,12 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Keeps all frames until one is sent [first](Self::send_first).
+    /// Holds back all frames until [`send_first`](Self::send_first) is called.
     pub fn hold(&mut self) {
         self.held = true;
     }
 
-    /// Sends a frame, and then those that were kept.
+    /// Sends a frame ahead of the held-back frames, then resumes normal sending.
     pub fn send_first(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -323,7 +326,7 @@ impl Outgoing {
         self.flush(socket).map(drop)
     }
 
-    /// Sends a frame at once if the socket takes it and nothing is ahead of it; otherwise keeps what it does not take.
+    /// Sends a frame after any queued ones, without blocking. Queues whatever the socket does not accept.
     pub fn send(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -354,7 +357,7 @@ impl Outgoing {
         self.flush(socket).map(|_| ())
     }
 
-    /// Sends what the socket takes; true if nothing is left.
+    /// Sends as much queued data as the socket accepts. Returns `false` if the socket would block.
     pub fn flush(&mut self, socket: BorrowedFd<'_>) -> Result<bool, ChannelError> {
         while let Some(piece) = self.pieces.front_mut().filter(|_| !self.held) {
             let slices = [IoSlice::new(&piece.bytes[piece.start..])];
@@ -377,7 +380,7 @@ impl Outgoing {
         Ok(true)
     }
 
-    /// Bytes that wait.
+    /// Returns the number of queued, unsent bytes.
     pub fn pending_bytes(&self) -> usize {
         self.pending_bytes
     }

@@ -1,12 +1,14 @@
-//! Home's side of afield: the processes whose user mode is elsewhere keep their kernel here.
+//! Home's side of afield: provides the kernel services for processes whose user mode runs on another machine.
 //!
-//! * [`run`]: what `afield run` does: describe the job to the agent, then become its root *deputy*.
-//! * [`agent`]: one daemon per user: links to nodes, files for them, and the switchboard between links and deputies.
-//! * [`deputy`]: a process that stands for a guest: makes its system calls, holds its descriptors, gets its signals,
-//!   and dies as it dies.
-//! * [`runtime`]: the directory where agent and jobs meet.
-//! * [`spread`]: a job at home whose programs go where there is room.
-//! * [`trust`]: the nodes that this home trusts, and the keys by which it knows them.
+//! * [`run`]: implements `afield run`, which describes the job to the agent and then becomes its root
+//!   *deputy*.
+//! * [`agent`]: the per-user daemon that owns the links to nodes, serves files, and relays messages between
+//!   links and deputies.
+//! * [`deputy`]: the process that represents a guest: it executes its system calls, holds its descriptors,
+//!   receives its signals and exits with its status.
+//! * [`runtime`]: the directory through which jobs find the agent.
+//! * [`spread`]: runs a job at home and distributes its programs to nodes with free capacity.
+//! * [`trust`]: the nodes that this home trusts, and their keys.
 
 pub mod agent;
 mod channel;

@@ -1,8 +1,8 @@
-//! What agent, deputies and clients say to each other, as serde messages in control frames.
+//! The protocol between the agent and its deputies and clients: serde messages in control frames.
 //!
-//! A conversation begins with [`Greeting`] in both directions. A client then asks one [`Request`]. The connection of a
-//! [`Request::Run`] becomes the channel of the job's root deputy: [`ToDeputy`] one way, [`FromDeputy`] the other, and
-//! forwarded calls and operations as the link carries them.
+//! Both sides first send a [`Greeting`]. The client then sends one [`Request`]. After [`Request::Run`] the
+//! connection becomes the channel of the job's root deputy. It carries [`ToDeputy`] and [`FromDeputy`]
+//! messages, and forwarded calls and operations in the link's format.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,20 +21,20 @@ use crate::place::Place;
 use crate::spread::returned::ParentSupervisor;
 use crate::sys::stream::Course;
 
-/// Version of these messages.
+/// Version of the agent's local protocol.
 pub const PROTOCOL: u32 = 23;
 
-/// First message of both sides.
+/// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Greeting {
-    /// [`PROTOCOL`]; first field, so that any version can read it.
+    /// The sender's [`PROTOCOL`]. Must be the first field, so that every version can read it.
     pub protocol: u32,
-    /// The program's version.
+    /// The sender's afield version.
     pub version: String,
 }
 
 impl Greeting {
-    /// This program's.
+    /// Returns the greeting of this build.
     pub fn ours() -> Self {
         Self {
             protocol: PROTOCOL,
@@ -42,164 +42,166 @@ impl Greeting {
         }
     }
 
-    /// True if the other side can be talked to.
+    /// Returns whether the peer's protocol and program versions match ours.
     pub fn fits(&self) -> bool {
         let ours = Self::ours();
         (self.protocol, &self.version) == (ours.protocol, &ours.version)
     }
 }
 
-/// What a client wants.
+/// A client's request to the agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
     /// Run a job. The connection becomes its root deputy's channel.
     Run(Box<RunRequest>),
-    /// Answered by [`Answer::Processes`].
+    /// List remote processes. Answered by [`Answer::Processes`].
     Ps,
-    /// Answered by [`Answer::Explained`].
+    /// Report a process's round trips by cause. Answered by [`Answer::Explained`].
     Explain {
-        /// Which process.
+        /// The process to report on.
         pid: u32,
     },
-    /// Answered by [`Answer::Links`].
+    /// List the links to nodes. Answered by [`Answer::Links`].
     Links,
-    /// Answered by [`Answer::Status`].
+    /// Report the agent's status. Answered by [`Answer::Status`].
     Status,
-    /// Make null calls to a node; answered by [`Answer::Measured`].
+    /// Time null RPCs to a node. Answered by [`Answer::Measured`].
     Measure {
-        /// Which.
+        /// The node to call.
         place: Place,
-        /// Which, as the user said.
+        /// The node's name as given by the user.
         place_name: String,
-        /// How many.
+        /// Number of calls to make.
         calls: u32,
     },
-    /// Say what becomes of nodes, by [`ToSupervisor`], for as long as the connection is there.
+    /// Subscribe to node updates, sent as [`ToSupervisor`] until the connection closes.
     Spread {
-        /// Places with the names by which the user knows them.
+        /// The nodes to monitor, each with its user-visible name.
         nodes: Vec<(Place, String)>,
-        /// The job's environment, which ssh gets.
+        /// The job's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
     },
-    /// Say how these nodes are; answered by [`Answer::Nodes`].
+    /// Query the state of nodes. Answered by [`Answer::Nodes`].
     Nodes {
-        /// Places with the names by which the user knows them.
+        /// The nodes to query, each with its user-visible name.
         nodes: Vec<(Place, String)>,
-        /// The client's environment, which ssh gets.
+        /// The client's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
-        /// Those that have not answered by then are unreachable.
+        /// Timeout after which a node is reported as unreachable.
         time_max: Duration,
     },
-    /// Wait until there is room for a job; answered by [`Answer::Turn`] each time its place changes.
+    /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
     Queue(Box<Wish>),
-    /// Change the queue, and say what waits; answered by [`Answer::Queue`].
+    /// Modify a queued job and list the queue. Answered by [`Answer::Queue`].
     ChangeQueue {
-        /// The process that waits.
+        /// The pid of the queued job.
         pid: u32,
-        /// What is to become of it.
+        /// The change to apply to the queued job.
         change: Change,
     },
-    /// Move a process to a node, or home; answered by some [`Answer::Moving`] and one [`Answer::Moved`]. Who goes away before that wants it to stay.
+    /// Migrate a process to a node or home. Answered by any number of [`Answer::Moving`], then one
+    /// [`Answer::Moved`]. Disconnecting earlier cancels the migration.
     Move {
-        /// Which process.
+        /// The process to migrate.
         pid: u32,
         /// Accept a CPU that lacks features.
         force: bool,
-        /// Where to; `None`: home.
+        /// The target node, or `None` for home.
         place: Option<Place>,
-        /// Where to, as the user said.
+        /// The target's name as given by the user.
         place_name: String,
-        /// The client's environment, which ssh gets.
+        /// The client's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
     },
-    /// End; answered by [`Answer::Ending`], [`Answer::Busy`] or [`Answer::Holds`].
+    /// Shut the agent down. Answered by [`Answer::Ending`], [`Answer::Busy`] or [`Answer::Holds`].
     Stop {
-        /// Even if processes are afield.
+        /// Shut down even if processes are running on nodes.
         force: bool,
     },
 }
 
-/// Most sessions with one place.
+/// Maximum number of sessions, and thus sandboxes, per node.
 pub const WORLDS_MAX: u32 = 4;
 
-/// A job.
+/// A request to run a job on a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RunRequest {
-    /// Where.
+    /// The node to run on.
     pub place: Place,
-    /// Where, as the user said.
+    /// The node's name as given by the user.
     pub place_name: String,
-    /// The user has said so for this job, not for all.
+    /// Whether the user chose the node for this job explicitly, rather than as a default.
     pub is_named: bool,
-    /// The place is one of so many that a command gives, and the job may go to any.
+    /// Number of node instances that the place's command provides. The job may run on any of them.
     pub instances: u32,
-    /// Which of the sessions with that place: 0, or a further one, for a job whose pid is taken in those before.
+    /// Index of the session with the node. Nonzero if the job's pid is in use in all earlier sessions.
     pub world: u32,
-    /// The supervisor that has sent it, if it is the program of a job that is spread.
+    /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
-    /// Report calls that are not supported.
+    /// Report unsupported system calls.
     pub verbose: bool,
-    /// Stay on the node: calls that are possible only at home fail.
+    /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
-    /// It can begin at home instead, and have its programs go to the node.
+    /// Whether the job may start at home instead and dispatch its programs to the node.
     pub may_begin_here: bool,
-    /// It can begin below a supervisor of its own instead.
+    /// Whether the job may be restarted as the child of its own supervisor.
     pub may_have_parent: bool,
-    /// It has: the channel on which that hears of what comes home follows, in a frame without contents.
+    /// The job's parent supervisor, if any. An empty frame follows, carrying the channel on which the
+    /// supervisor learns of processes that migrate home.
     pub parent: Option<ParentSupervisor>,
-    /// No path leads to its working directory: a descriptor of it comes along.
+    /// Whether a descriptor of the working directory is attached, because no path leads to it.
     pub directory: bool,
-    /// What. The pid is not looked at (the kernel says whose the socket is), and handles are numbered from zero; the
-    /// agent puts real ones in their place.
+    /// The program to start. The agent replaces the pid with the socket's peer pid, and the zero-based
+    /// handles with real ones.
     pub spawn: Spawn,
 }
 
 /// The agent's answer to a client.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
-    /// Processes that are afield.
+    /// The processes running on nodes.
     Processes(Vec<Process>),
-    /// What a process and its job have waited for, if there is such a process.
+    /// The round trips of a process and its job, or `None` if the process is unknown.
     Explained(Option<Box<Explained>>),
-    /// Links to nodes.
+    /// The agent's links to nodes.
     Links(Vec<Link>),
-    /// The agent itself.
+    /// The agent's status.
     Status(Status),
-    /// Where the time of each call went, or why there was none.
+    /// The timing breakdown of each call, or an error message.
     Measured(Result<Vec<Measured>, String>),
-    /// How nodes are, in the order in which they were asked about.
+    /// The state of each node, in request order.
     Nodes(Vec<NodeState>),
-    /// What becomes of a job that waits.
+    /// A status update for a queued job.
     Turn(Turn),
-    /// What waits; `None` if there is no such process.
+    /// The queued jobs, or `None` if the given process is not queued.
     Queue(Option<Vec<Queued>>),
-    /// How a move goes.
+    /// The progress of a migration.
     Moving(Progress),
-    /// The process has been moved, or why it is where it was.
+    /// The result of a migration. On error the process stays where it was.
     Moved(Result<Moved, String>),
-    /// It ends now: the connection is closed when it has.
+    /// The agent is shutting down. The connection closes when it has exited.
     Ending,
-    /// It does not end: so many processes are afield.
+    /// Shutdown refused: this many processes are running on nodes.
     Busy(u32),
-    /// It does not end: so many locks, services and messages would be lost.
+    /// Shutdown refused: this many locks, services and messages would be lost.
     Holds(u32),
 }
 
-/// Agent to the supervisor of a job that is spread.
+/// A message from the agent to the supervisor of a `--spread` job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToSupervisor {
-    /// How a node is, or why it cannot be used.
+    /// An update of a node's state.
     Node {
-        /// Its place in the request.
+        /// The node's index in `Request::Spread`.
         index: u32,
-        /// What is the case.
+        /// The node's capacity, or the reason it is unusable.
         state: Result<Capacity, String>,
     },
-    /// CPU time that processes have used so far which the supervisor has sent to a node.
+    /// The CPU time used so far by each process that the supervisor dispatched to a node.
     Computing(Vec<(u32, Duration)>),
-    /// A program that the supervisor has sent to a node is about to end there.
+    /// The final resource usage of a dispatched program that is about to exit on its node.
     Used(Used),
-    /// The process of such a program is at home again, and goes on there.
+    /// The dispatched process with this pid has migrated back home and continues there.
     Returned(u32),
     /// The program of this process, or of a descendant, has hit an instruction that its node lacks.
     MissingInstruction(u32),
@@ -214,252 +216,261 @@ pub enum ToSupervisor {
     },
 }
 
-/// How a node is that can be used.
+/// The capacity and load of a usable node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Capacity {
     /// How the node's CPU compares with home's.
     pub cpu: afield_sched::CpuMatch,
-    /// CPUs that programs may use there.
+    /// Number of CPUs available to programs on the node.
     pub cpus: u32,
-    /// The shortest round trip on the link, where it is measured: later ones have waited for what else was sent.
+    /// The link's minimum round-trip time, if measured. Other samples include queueing delay.
     pub round_trip: Option<Duration>,
-    /// How loaded it is, once it has said so.
+    /// The node's load, once reported.
     pub load: Option<Load>,
-    /// Speed of home's CPUs, by the same measure.
+    /// The speed of home's CPUs, on the same scale as the node's.
     pub home_speed: f64,
 }
 
-/// What a program has used on a node, without its children.
+/// The resource usage of a program on a node, excluding its children.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Used {
-    /// Its process.
+    /// The program's pid.
     pub pid: u32,
     /// CPU time.
     pub cpu: Duration,
-    /// Largest resident set.
+    /// Peak resident set size.
     pub memory_bytes: u64,
-    /// Round trips to home.
+    /// Number of round trips to home.
     pub home_calls: u64,
     /// Bytes exchanged with home.
     pub home_bytes: u64,
-    /// One of its descendants has executed a program.
+    /// Whether any descendant of the program called `execve`.
     pub executes: bool,
 }
 
-/// Agent to deputy. The frame's `id` is zero unless said otherwise.
+/// A message from the agent to a deputy. The frame's `id` is zero unless stated otherwise.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToDeputy {
-    /// This program is being copied to the node: bytes sent, and of how many. Goes ahead of the answer to a request.
+    /// Progress of copying the afield binary to the node. Precedes the reply to the run request.
     Copying {
-        /// So far.
+        /// Bytes sent so far.
         sent: u64,
-        /// In all.
+        /// Total bytes to send.
         total: u64,
     },
     /// The job is about to start on the node. Its handles are numbered from `handle_first`.
     Accepted {
-        /// What handle zero of the request is now.
+        /// The real handle that corresponds to handle 0 in the request.
         handle_first: u64,
     },
-    /// The job cannot be had; the text says why. Nothing follows.
+    /// The job was rejected for the given reason. No further messages follow.
     Refused(String),
-    /// As [`Refused`](Self::Refused), and because ssh would have to ask the user something, which the agent cannot.
+    /// Like [`Refused`](Self::Refused), because ssh needs to prompt the user, which the agent cannot do.
     Asks(String),
-    /// Who asks is a guest, and computes where the job is to compute: it can execute the program itself. Nothing follows.
+    /// The client is itself a guest on the requested node and should execute the program directly. No further
+    /// messages follow.
     Here,
-    /// The job is better off at home: the last time it has lost so much there by waiting. Nothing follows.
+    /// The job should start at home, because its last run lost too much time waiting for round trips. No
+    /// further messages follow.
     BeginHere {
-        /// What it has lost.
+        /// The time that the last run lost by waiting.
         lost: Duration,
     },
-    /// The job could not come home from its node, but for [one with a parent](RunRequest::parent) that may trace it. Nothing follows.
+    /// The job must restart under a [parent supervisor](RunRequest::parent) that may trace it, or it could
+    /// never migrate home. No further messages follow.
     BeginBelow {
-        /// The node, which has been chosen by now.
+        /// The node that the agent selected.
         place: Place,
-        /// The same, as the user knows it.
+        /// The selected node's user-visible name.
         place_name: String,
     },
-    /// The guest was started, or why not.
+    /// The result of starting the guest.
     Spawned(Result<(), SpawnError>),
-    /// Fork; answered by [`FromDeputy::Forked`] (same `id`).
+    /// Fork the deputy. Answered by [`FromDeputy::Forked`] (same `id`).
     Fork {
-        /// Signal for the parent when the child ends.
+        /// The signal sent to the parent when the child exits.
         exit_signal: u32,
-        /// The child becomes the caller's sibling.
+        /// Make the child a sibling of the caller (`CLONE_PARENT`).
         sibling: bool,
     },
-    /// Make a deputy for a later child; answered by [`FromDeputy::Spare`] (same `id`).
+    /// Pre-fork a spare deputy for a future child. Answered by [`FromDeputy::Spare`] (same `id`).
     Prepare,
-    /// To such a spare: its guest has been forked. What it inherits comes from its parent.
+    /// Notifies a spare deputy that its guest has been forked. The parent deputy sends the inherited state.
     Begin,
-    /// The guest has forked, and this spare is the child's deputy; answered by [`FromDeputy::Settled`].
+    /// The guest has forked, and the given spare becomes the child's deputy. Answered by
+    /// [`FromDeputy::Settled`].
     Activate {
-        /// The child.
+        /// The pid of the spare deputy.
         pid: u32,
     },
-    /// End this spare without a trace.
+    /// Terminate a spare deputy without the guest noticing.
     EndSpare {
-        /// Which.
+        /// The pid of the spare deputy.
         pid: u32,
     },
-    /// End all spares without a trace.
+    /// Terminate all spare deputies without the guest noticing.
     EndSpares,
-    /// A child has made this one as its sibling.
+    /// Register a new child that an existing child created with `CLONE_PARENT`.
     Born {
-        /// The new child.
+        /// The new child's pid.
         pid: u32,
     },
-    /// End that child without a trace.
+    /// Undo a fork by killing the child without the guest noticing.
     Unfork {
-        /// The child.
+        /// The child's pid.
         pid: u32,
     },
-    /// The guest is another program now.
+    /// The guest has executed a new program.
     Exec {
         /// Command name.
         name: Vec<u8>,
         /// NUL-separated arguments.
         arguments: Vec<u8>,
-        /// The effective, permitted and inheritable capabilities that this leaves, if not those that there were.
+        /// The effective, permitted and inheritable capabilities after the exec, if they changed.
         capabilities: Option<[u64; 3]>,
     },
-    /// The guest ignores a signal from now on, or no longer does.
+    /// The guest has started or stopped ignoring a signal.
     Ignores {
-        /// Which: one that stops.
+        /// The signal, one of the job-control stop signals.
         signal: u32,
-        /// Whether it does.
+        /// Whether the signal is now ignored.
         ignored: bool,
     },
     /// The guest changed its command name.
     Name(Vec<u8>),
-    /// The guest has written over its arguments; they are NUL-separated.
+    /// The guest overwrote its command line. Carries the new NUL-separated arguments.
     Title(Vec<u8>),
-    /// The thread that has made the guest has ended, and others of its process go on.
+    /// The thread that forked the guest has exited while its process lives on. Triggers the parent-death
+    /// signal.
     Deserted,
-    /// Die like this (a wait status).
+    /// Terminate with the given wait status.
     Exit {
-        /// As of `waitpid`.
+        /// The status, encoded as for `waitpid`.
         status: i32,
     },
     /// Stop with this signal; answered by [`FromDeputy::Released`].
     Stop {
-        /// The signal.
+        /// The stop signal.
         signal: u32,
         /// The pid that may trace the stopped deputy, to move its guest.
         agent: u32,
     },
-    /// What a child, which is about to end, has used with all whom it has waited for.
+    /// The resource usage of a child that is about to exit, including its reaped descendants.
     ChildUsage {
-        /// The child.
+        /// The child's pid.
         pid: u32,
-        /// Its use of resources.
+        /// The child's resource usage.
         usage: Usage,
     },
-    /// This child is no deputy any more, but the program itself: only home's kernel knows what it uses.
+    /// A child has migrated home and is no longer a deputy, so only home's kernel accounts for its usage.
     ChildIsHome {
-        /// The child.
+        /// The child's pid.
         pid: u32,
     },
-    /// The guest has been told what has become of this child, which is about to end; answered by [`FromDeputy::Reaped`].
+    /// Reap an exiting child whose status the guest has already received. Answered by [`FromDeputy::Reaped`].
     Reap {
-        /// The child.
+        /// The child's pid.
         pid: u32,
     },
-    /// With a descriptor (`O_PATH`) of a file: open it; answered as the handle operation `id`.
+    /// Open the file given by the attached `O_PATH` descriptor. Answered as handle operation `id`.
     Open {
-        /// What its handle is to be.
+        /// The handle to assign to the file.
         handle: u64,
         /// Open flags.
         flags: u32,
-        /// Where, unless it is negative.
+        /// The initial file offset. Ignored if negative.
         offset: i64,
-        /// The descriptor is of an open file, with its locks, and is to be used itself.
+        /// Whether the descriptor is already an open file, to be used directly along with its locks.
         is_open: bool,
     },
-    /// With a descriptor: this is the guest's working directory now.
+    /// The attached descriptor is the guest's new working directory.
     Directory,
-    /// With a descriptor: the memory that the node shares. Operations that have their contents there follow.
+    /// Map the attached descriptor, the memory shared with the node. Precedes any operation that uses it.
     Area,
-    /// A record lock, answered by [`FromDeputy::Locked`] (same `id`). With the file's descriptor if it says so.
+    /// A record lock request, with the file's descriptor attached if the request says so. Answered by
+    /// [`FromDeputy::Locked`] (same `id`).
     Lock(LockRequest),
-    /// The process closed a descriptor of that file: its record locks on it go. Answered by [`FromDeputy::Unlocked`]
-    /// (same `id`).
+    /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
+    /// [`FromDeputy::Unlocked`] (same `id`).
     Unlock {
-        /// The file.
+        /// The file's inode id in the file service.
         node: u64,
     },
-    /// The guest is on another node, where the files on which it may have record locks have these numbers: former and present ones.
+    /// The guest has migrated to another node. Carries the `(old, new)` inode ids of the files on which it
+    /// may hold record locks.
     LocksMoved(Vec<(u64, u64)>),
-    /// Give the agent a copy of this object; answered by [`FromDeputy::Shared`] (same `id`).
+    /// Send the agent a duplicate of a handle's descriptor. Answered by [`FromDeputy::Shared`] (same `id`).
     Share {
-        /// The object.
+        /// The handle to share.
         handle: u64,
     },
-    /// The same of a connection that the agent tells the node of from now on; answered by [`FromDeputy::ReadAhead`], or
-    /// [`FromDeputy::Shared`] if it is closed.
+    /// Send the agent a connection's descriptor, so that it takes over reporting to the node. Answered by
+    /// [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the handle is closed.
     ReadAhead {
-        /// The object.
+        /// The connection's handle.
         handle: u64,
     },
-    /// With a descriptor: the guest has got this object from another one.
+    /// Register the attached descriptor, which the guest received from another guest.
     Take {
-        /// Its handle.
+        /// The handle to assign to the descriptor.
         handle: u64,
     },
-    /// Say when all that was told before is done; answered by [`FromDeputy::Done`] (same `id`).
+    /// A barrier, answered by [`FromDeputy::Done`] (same `id`) once all earlier messages are handled.
     Finish,
-    /// What the guest has open has changed.
+    /// The guest's descriptor table has changed.
     Descriptors(Vec<DescriptorChange>),
-    /// Answer to [`FromDeputy::Reach`]: with a descriptor (`O_PATH`) of that file if there is one.
+    /// Reply to [`FromDeputy::Reach`]. If true, an `O_PATH` descriptor of the file is attached.
     Reached(bool),
-    /// With a descriptor (`O_PATH`) of a file that the guest, which comes home, has open or has mapped.
+    /// Carries an `O_PATH` descriptor of a file that a guest migrating home has open or mapped.
     ReturnFile,
-    /// The guest comes home: open what it has; answered by [`FromDeputy::Prepared`].
+    /// Prepare for the guest's migration home by opening its files. Answered by [`FromDeputy::Prepared`].
     Return(Box<Luggage>),
-    /// Become the guest's program.
+    /// Commit the migration home by executing the guest's program.
     Become,
-    /// The guest stays where it is after all.
+    /// Abort the migration home. The guest stays on its node.
     Remain,
-    /// Tell the user.
+    /// Print a message on the job's standard error.
     Notice(String),
-    /// Tell the user on the job's terminal, if it has one.
+    /// Print a message on the job's terminal, if it has one.
     Contact(String),
-    /// The session is over: say so and end. A job that has not been [`Spawned`](Self::Spawned) may be asked for again.
+    /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
+    /// may be retried.
     Gone(String),
 }
 
-/// A POSIX record lock to take, test or drop.
+/// A request to acquire, test or release a POSIX record lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockRequest {
-    /// The file, by the node id of the file service.
+    /// The file's inode id in the file service.
     pub node: u64,
-    /// Its access mode (`O_ACCMODE`): a file may be open in several.
+    /// The access mode (`O_ACCMODE`). A file may be open in several modes.
     pub access: u32,
-    /// The descriptor comes along, because the deputy does not have it yet. (To close one more would drop all locks.)
+    /// Whether the file's descriptor is attached. It is sent only once, since closing a duplicate would
+    /// release all locks.
     pub descriptor: bool,
-    /// Test only.
+    /// Only test for a conflicting lock (`F_GETLK`).
     pub test: bool,
-    /// Wait until it can be had.
+    /// Block until the lock is available (`F_SETLKW`).
     pub wait: bool,
-    /// Which lock.
+    /// The lock's type and byte range.
     pub record: LockRecord,
 }
 
-/// The fields of a `struct flock` of whence `SEEK_SET`.
+/// The fields of a `struct flock` whose `l_whence` is `SEEK_SET`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockRecord {
     /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
     pub kind: i16,
-    /// First byte.
+    /// Offset of the first locked byte.
     pub start: i64,
-    /// Bytes; 0: to the end of the file.
+    /// Length in bytes, or 0 to extend to the end of the file.
     pub length: i64,
-    /// Whose it is.
+    /// The pid of the lock's owner.
     pub pid: i32,
 }
 
 impl LockRecord {
-    /// From the kernel's structure.
+    /// Converts from a `struct flock`.
     pub fn from_kernel(record: &libc::flock) -> Self {
         Self {
             kind: record.l_type,
@@ -469,7 +480,7 @@ impl LockRecord {
         }
     }
 
-    /// The kernel's structure.
+    /// Converts to a `struct flock`.
     pub fn to_kernel(self) -> libc::flock {
         libc::flock {
             l_type: self.kind,
@@ -481,79 +492,87 @@ impl LockRecord {
     }
 }
 
-/// Deputy to agent. The frame's `id` is zero unless said otherwise.
+/// A message from a deputy to the agent. The frame's `id` is zero unless stated otherwise.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum FromDeputy {
-    /// Answer to [`ToDeputy::Fork`] (same `id`), on success with the agent's end of the child's channel.
+    /// Reply to [`ToDeputy::Fork`] (same `id`). On success the agent's end of the child's channel is
+    /// attached.
     Forked(Result<u32, i32>),
-    /// Answer to [`ToDeputy::Prepare`] (same `id`), on success with the agent's end of the spare's channel.
+    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the spare's channel is
+    /// attached.
     Spare(Result<u32, i32>),
-    /// Answer to [`ToDeputy::Activate`], behind all signals that came before.
+    /// Reply to [`ToDeputy::Activate`], sent after all signals that arrived earlier.
     Settled {
-        /// The child.
+        /// The child's pid.
         pid: u32,
     },
-    /// The first message. With a descriptor (`eventfd`, a semaphore): it counts there before it takes signals, and what has become ready.
+    /// The deputy's first message. Carries a semaphore `eventfd` that the deputy increments before it
+    /// dequeues signals or readiness events.
     Announces,
-    /// A signal arrived; the kernel's `siginfo_t`.
+    /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
-    /// All that it took when it counted last has been told.
+    /// All events dequeued since the deputy last incremented its `eventfd` have been sent.
     Told,
-    /// The guest begins to poll home objects. With a descriptor, readable when one has become ready and the deputy has not taken that.
+    /// The guest has started polling files at home. Carries the deputy's epoll descriptor, which is readable
+    /// while events are pending.
     Watches,
-    /// It has been stopped and runs again.
+    /// The deputy has continued after a stop.
     Released,
-    /// A watched home object has become ready.
+    /// A watched file has become ready.
     Ready {
-        /// The object.
+        /// The file's handle.
         handle: u64,
-        /// For what: `POLL*`.
+        /// The ready events, as `POLL*` bits.
         events: u32,
-        /// At which look.
+        /// The sequence number of the readiness sample.
         look: u32,
     },
-    /// Answer to [`ToDeputy::Share`] (same `id`), on success with the object's descriptor.
+    /// Reply to [`ToDeputy::Share`] (same `id`). On success the descriptor is attached.
     Shared(Result<(), i32>),
-    /// The guest has a connection of TCP or UNIX sockets, or is making one; this goes ahead of the answer by which it learns of that.
+    /// The guest has a connected or connecting TCP or Unix socket. Sent before the reply through which the
+    /// guest learns of it.
     Connected {
-        /// The object.
+        /// The socket's handle.
         handle: u64,
-        /// Where it begins, if it is one of TCP.
+        /// The local address, for a TCP socket.
         local: Option<SocketAddr>,
-        /// The guest has made it itself, so that nobody else has it.
+        /// Whether the guest created the socket itself, so that no other process has it.
         own: bool,
     },
-    /// The job has this object from others: a pipe, or a terminal or regular file that it may write.
+    /// The job inherited a pipe, or a writable terminal or regular file.
     Inherited {
-        /// The object.
+        /// The inherited file's handle.
         handle: u64,
     },
-    /// Answer to [`ToDeputy::ReadAhead`] (same `id`), with the connection's descriptor: what had happened when the deputy ceased to watch it.
+    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the descriptor attached. Carries the connection's
+    /// state when the deputy stopped watching it.
     ReadAhead(Course),
-    /// Answer to [`ToDeputy::Lock`] (same `id`): what was found, or the errno.
+    /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
-    /// Answer to [`ToDeputy::Unlock`] (same `id`).
+    /// Reply to [`ToDeputy::Unlock`] (same `id`).
     Unlocked,
-    /// Give a way to this file of the file service, which the guest has open; answered by [`ToDeputy::Reached`]. One at a time.
+    /// Request an `O_PATH` descriptor of a file that the guest has open through the file service. Answered by
+    /// [`ToDeputy::Reached`]. Only one request may be outstanding.
     Reach {
-        /// The file.
+        /// The file's inode id in the file service.
         node: u64,
     },
-    /// The guest has waited for this child, whose use of resources now counts as its own.
+    /// The guest has reaped a child, whose resource usage is now charged to the guest.
     Reaped {
-        /// The child.
+        /// The child's pid.
         pid: u32,
     },
-    /// Answer to [`ToDeputy::Return`]: everything is there, or why not. A child of this pid can show that the program can be made of it; with the descriptor of a channel to it.
+    /// Reply to [`ToDeputy::Return`]: the pid of a child that is ready for a trial restore, with a socket to
+    /// it attached, or an error message.
     Prepared(Result<Box<afield_image::Credentials>, String>),
-    /// Answer to [`ToDeputy::Finish`].
+    /// Reply to [`ToDeputy::Finish`].
     Done,
-    /// Something odd for the agent's log.
+    /// A diagnostic for the agent's log.
     Log(String),
 }
 
 impl FromDeputy {
-    /// Whether a descriptor comes along.
+    /// Returns whether a descriptor is attached to this message.
     pub fn has_descriptor(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Where a job's computing goes.
+//! Addresses of the nodes on which a job can run.
 
 use std::fmt;
 
@@ -8,29 +8,30 @@ use serde::{Deserialize, Serialize};
 /// A node that the agent can reach.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Place {
-    /// The node that the agent starts on this machine when it is first wanted.
+    /// The node that the agent starts on this machine on first use.
     Embedded,
-    /// A node daemon.
+    /// A node daemon reached over TCP.
     Tcp {
-        /// `HOST:PORT`.
+        /// The daemon's address, as `HOST:PORT`.
         address: String,
-        /// The key that it has to have.
+        /// The fingerprint of the key that the node must present.
         key: Fingerprint,
     },
-    /// A machine to which ssh leads, as a URL: `ssh://[USER@]HOST[:PORT]`.
+    /// A machine reached through ssh, given as `ssh://[USER@]HOST[:PORT]`.
     Ssh(String),
-    /// A machine on which a command gives a shell.
+    /// A machine reached through a command that opens a shell on it.
     Shell(Shell),
 }
 
-/// A command whose standard streams are those of a shell (`sh`) on a node.
+/// A command that connects its standard streams to a shell (`sh`) on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Shell {
     /// The program and its arguments.
     pub words: Vec<String>,
-    /// Which of the nodes that the command gives, from 1. It finds this as `AFIELD_INSTANCE`.
+    /// The 1-based index of the node among those the command provides. Passed to the command as
+    /// `AFIELD_INSTANCE`.
     pub instance: u32,
-    /// The node goes when it has had no job for so long.
+    /// Time without a job after which the node shuts down.
     pub idle_seconds: u32,
 }
 
@@ -41,7 +42,8 @@ impl fmt::Display for Shell {
 }
 
 impl Place {
-    /// Another of the nodes that the same command gives; any other place is one.
+    /// Returns the given instance of a `Shell` place. Other places have a single instance and are returned
+    /// unchanged.
     pub fn instance(&self, instance: u32) -> Self {
         match self {
             Self::Shell(shell) => Self::Shell(Shell {
@@ -64,7 +66,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// Whether a text is `HOST:PORT`.
+/// Returns whether `text` has the form `HOST:PORT`.
 pub fn is_address(text: &str) -> bool {
     match text.rsplit_once(':') {
         Some((host, port)) => {
@@ -76,7 +78,7 @@ pub fn is_address(text: &str) -> bool {
     }
 }
 
-/// Whether a text is `ssh://[USER@]HOST[:PORT]`.
+/// Returns whether `text` has the form `ssh://[USER@]HOST[:PORT]`.
 pub fn is_ssh(text: &str) -> bool {
     let Some(rest) = text.strip_prefix("ssh://") else {
         return false;

@@ -1,4 +1,4 @@
-//! Home's `/proc`, also for a deputy that has changed its root directory.
+//! Access to home's `/proc` that keeps working after a deputy calls `chroot`.
 
 use std::ffi::CString;
 use std::io;
@@ -7,10 +7,10 @@ use std::sync::OnceLock;
 
 use rustix::fs::{CWD, Mode, OFlags};
 
-/// Opened before the root directory is changed for the first time. Children have it as well.
+/// A descriptor of `/proc`, opened before the first `chroot` and inherited by children.
 static KEPT: OnceLock<OwnedFd> = OnceLock::new();
 
-/// Keeps it at hand: the root directory is about to be changed.
+/// Saves a descriptor of `/proc`. Call before `chroot`.
 pub fn keep(out_of_the_way: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<()> {
     if KEPT.get().is_none() {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -20,39 +20,39 @@ pub fn keep(out_of_the_way: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The descriptor by which it is kept at hand, if it is. It must not be closed.
+/// Returns the saved descriptor of `/proc`, if any. It must not be closed.
 pub fn kept() -> Option<RawFd> {
     KEPT.get().map(AsRawFd::as_raw_fd)
 }
 
-/// Where an entry is: a directory and a path from there.
+/// Returns the directory descriptor and path with which `*at` calls reach `/proc/{entry}`.
 pub fn place(entry: &str) -> (BorrowedFd<'static>, CString) {
     let (directory, path) = match KEPT.get() {
         Some(kept) => (kept.as_fd(), entry.to_owned()),
         None => (CWD, format!("/proc/{entry}")),
     };
-    // Entries are named by this program, without NUL.
+    // Entry names come from this program and never contain NUL.
     (directory, CString::new(path).unwrap_or_default())
 }
 
-/// What a link says.
+/// Reads the symbolic link `/proc/{entry}`.
 pub fn link(entry: &str) -> io::Result<Vec<u8>> {
     let (directory, path) = place(entry);
     Ok(rustix::fs::readlinkat(directory, path, Vec::new())?.into_bytes())
 }
 
-/// Opens an entry.
+/// Opens `/proc/{entry}`.
 pub fn open(entry: &str, flags: OFlags) -> io::Result<std::fs::File> {
     let (directory, path) = place(entry);
     Ok(rustix::fs::openat(directory, path, flags | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
-/// What a file says.
+/// Reads `/proc/{entry}` as text.
 pub fn read(entry: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes(entry)?).into_owned())
 }
 
-/// The same for a file that need not be text.
+/// Reads `/proc/{entry}` as bytes.
 pub fn bytes(entry: &str) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     io::Read::read_to_end(&mut open(entry, OFlags::RDONLY)?, &mut bytes)?;
@@ -66,14 +66,16 @@ pub fn umask() -> Option<u32> {
     u32::from_str_radix(mask.trim(), 8).ok()
 }
 
-/// A field of `/proc/PID/stat` by its number in proc(5), from the third on: what comes before, the command's name, may hold anything.
+/// Returns a field of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 3: parsing starts
+/// after the command name, which may contain any character.
 pub fn stat_field(pid: u32, number: usize) -> Option<String> {
     let stat = read(&format!("{pid}/stat")).ok()?;
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_ascii_whitespace().nth(number - 3).map(str::to_owned)
 }
 
-/// When a process was started, in the kernel's ticks; `None` if there is none. With its pid this is one process's alone.
+/// Returns a process's start time in clock ticks, or `None` if it does not exist. Together with the pid it
+/// identifies the process uniquely.
 pub fn start_of(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
@@ -99,17 +101,17 @@ pub fn has_added_filter(pid: u32) -> bool {
     count(pid) > count(std::process::id())
 }
 
-/// Whether somebody has stopped a process: it does nothing until it is continued, and does not end either.
+/// Returns whether a process is stopped, so that it will neither run nor exit until continued.
 pub fn is_stopped(pid: u32) -> bool {
     stat_field(pid, 3).is_some_and(|state| ["T", "t"].contains(&state.as_str()))
 }
 
-/// Whether a process is there, and nobody has stopped it.
+/// Returns whether a process is alive and not stopped.
 pub fn may_run(pid: u32) -> bool {
     stat_field(pid, 3).is_some_and(|state| !["T", "t", "Z", "X"].contains(&state.as_str()))
 }
 
-/// Writes to a file.
+/// Writes `bytes` to `/proc/{entry}`.
 pub fn write(entry: &str, bytes: &[u8]) -> io::Result<()> {
     io::Write::write_all(&mut open(entry, OFlags::WRONLY)?, bytes)
 }

@@ -1,26 +1,28 @@
-//! Whom a user's process may trace: Yama's `kernel.yama.ptrace_scope`, which Ubuntu sets to 1.
+//! Reads Yama's `kernel.yama.ptrace_scope`, which restricts the processes a user may trace. Ubuntu sets it to
+//! 1.
 
 use afield_export::files::rights::Rights;
 
-/// Replaces the setting, so that tests can show what happens on other systems.
+/// Environment variable that overrides the sysctl, so that tests can simulate other systems.
 const VARIABLE: &str = "AFIELD_PTRACE_SCOPE";
 
-/// `CAP_SYS_PTRACE`
+/// The capability bit of `CAP_SYS_PTRACE`.
 const TRACES: u64 = 1 << 19;
 
-/// Which processes of its user this one may trace.
+/// The set of the user's processes that this process may trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// All.
+    /// Any process of the same user.
     All,
-    /// Its descendants, and those that have named it or an ancestor of it ([`allow_tracer`](crate::sys::signals::allow_tracer)).
+    /// Only descendants, and processes that have declared this process or an ancestor of it as their tracer
+    /// ([`allow_tracer`](crate::sys::signals::allow_tracer)).
     Descendants,
-    /// None.
+    /// Tracing is not permitted.
     Nobody,
 }
 
 impl Scope {
-    /// The current one.
+    /// Returns the scope that applies to the calling process.
     pub fn here() -> Self {
         if let Ok(setting) = std::env::var(VARIABLE) {
             return Self::of(&setting, false);

@@ -1,11 +1,13 @@
-//! The directory where the agent and its clients meet: `$XDG_RUNTIME_DIR/afield`, or `/tmp/afield-UID` where there is
-//! no runtime directory that can be used. `AFIELD_RUNTIME_DIR` overrides both.
+//! The runtime directory through which clients find the agent: `$XDG_RUNTIME_DIR/afield`, or
+//! `/tmp/afield-UID` if that is unusable. `AFIELD_RUNTIME_DIR` overrides both.
 //!
-//! An agent serves the files that it sees itself. So a job in another mount namespace or below another root (a container, `chroot`, a service with a `/tmp`
-//! of its own) gets an agent of its own, in a directory in this one ([`RuntimeDir::of_own_view`]).
+//! An agent serves the file system as it sees it. A job with a different view, meaning another mount
+//! namespace or root (a container, `chroot`, a service with a private `/tmp`), therefore gets its own agent
+//! in a subdirectory ([`RuntimeDir::of_own_view`]).
 //!
-//! It holds the agent's socket, the lock that makes starting it race-free, and its log. Only its owner may use it: it
-//! is made with mode 0700, and a directory of another owner or with other permissions is refused.
+//! The directory holds the agent's socket, the lock that makes startup race-free, and the log. It is private
+//! to its owner: it is created with mode 0700, and is rejected if it has another owner or grants access to
+//! others.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,52 +17,53 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// Names of the directories for dumps begin so.
+/// Name prefix of the directories for deputies' core dumps.
 const DUMP_PREFIX: &str = "dump.";
 
-/// Names of the directories of agents with another view of files begin so.
+/// Name prefix of the directories of agents with another mount namespace or root.
 const VIEW_PREFIX: &str = "view-";
 
-/// Names of ssh's connections begin so.
+/// Name prefix of ssh control sockets.
 const SSH_PREFIX: &str = "ssh-";
 
-/// Why the directory cannot be used.
+/// The reason a runtime directory is unusable.
 #[derive(Debug, Error)]
 pub enum RuntimeError {
-    /// It could not be made or looked at.
+    /// The directory could not be created or examined.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The directory.
+        /// The runtime directory's path.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// Somebody else could have put it there.
+    /// The path is not a private directory, so another user could have planted it.
     #[error("{}: not a directory that only user {uid} may use (set AFIELD_RUNTIME_DIR to another)", path.display())]
     Unsafe {
-        /// The directory.
+        /// The runtime directory's path.
         path: PathBuf,
-        /// The user.
+        /// The user who should own the directory.
         uid: u32,
     },
 }
 
-/// The directory where agent and clients of one user meet.
+/// The per-user directory that holds the agent's socket, lock and log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeDir {
     path: PathBuf,
-    /// Why it is not the one that `XDG_RUNTIME_DIR` names.
+    /// The reason `XDG_RUNTIME_DIR` was rejected, if it was.
     instead: Option<String>,
 }
 
-/// Bytes that a socket's path may have.
+/// Maximum length of a Unix socket path.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// Longest name of a socket in the directory, `/` included: ssh adds 17 bytes to that of a connection while it makes one.
+/// Maximum length of a socket name in the directory, including the `/`. ssh appends 17 bytes to a control
+/// socket's name while creating it.
 const SOCKET_NAME_BYTES_MAX: usize = 1 + SSH_PREFIX.len() + 16 + 17;
 
 impl RuntimeDir {
-    /// The usual place, as the environment has it. Nothing is touched.
+    /// Selects the runtime directory from the environment, without creating it.
     pub fn from_environment() -> Self {
         let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         if let Some(path) = set("AFIELD_RUNTIME_DIR") {
@@ -80,12 +83,12 @@ impl RuntimeDir {
         }
     }
 
-    /// Why the directory is not the one that the environment names.
+    /// Returns the reason `XDG_RUNTIME_DIR` was rejected, if it was.
     pub fn instead(&self) -> Option<&str> {
         self.instead.as_deref()
     }
 
-    /// A given directory.
+    /// Uses `path` as the runtime directory.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
@@ -93,12 +96,12 @@ impl RuntimeDir {
         }
     }
 
-    /// Its path.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The directory in this one for an agent with the same view of files as this process.
+    /// Returns the subdirectory for an agent with this process's mount namespace and root.
     pub fn of_own_view(&self) -> Self {
         let mut hasher = DefaultHasher::new();
         own_view().hash(&mut hasher);
@@ -108,7 +111,7 @@ impl RuntimeDir {
         )
     }
 
-    /// The directories in this one of agents with other views of files.
+    /// Returns the subdirectories of agents with other mount namespaces or roots.
     pub fn views(&self) -> Vec<Self> {
         let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
         let is_one = |entry: &fs::DirEntry| {
@@ -123,17 +126,19 @@ impl RuntimeDir {
             .collect()
     }
 
-    /// Whether the agent that listens here sees the files that this process sees. One of another version need not say so.
+    /// Returns whether this directory's agent has this process's mount namespace and root. Assumes so if they
+    /// are not recorded, as with an agent of another version.
     pub fn has_own_view(&self) -> bool {
         fs::read_to_string(self.path.join("view")).map_or(true, |view| view == own_view())
     }
 
-    /// For the agent, before it listens: says what it sees.
+    /// Records the agent's mount namespace and root. The agent calls this before listening.
     pub fn keep_view(&self) -> io::Result<()> {
         fs::write(self.path.join("view"), own_view())
     }
 
-    /// For the agent, at its end: nobody may ever have its view again.
+    /// Removes the directory if it is specific to one mount namespace and root, which may never recur. The
+    /// agent calls this on exit.
     pub fn remove_if_of_view(&self) {
         let name = self.path.file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {
@@ -141,29 +146,30 @@ impl RuntimeDir {
         }
     }
 
-    /// The agent's socket.
+    /// Returns the path of the agent's socket.
     pub fn socket(&self) -> PathBuf {
         self.path.join("agent.sock")
     }
 
-    /// Held by the agent while it lives, and by whoever is about to start one.
+    /// Returns the path of the lock file that the agent holds while it runs.
     pub fn lock(&self) -> PathBuf {
         self.path.join("agent.lock")
     }
 
-    /// What the agent has to say.
+    /// Returns the path of the agent's log.
     pub fn log(&self) -> PathBuf {
         self.path.join("agent.log")
     }
 
-    /// Where ssh keeps a connection that it had to ask the user for.
+    /// Returns the path of the ssh control socket for `url`, used for connections that required prompting the
+    /// user.
     pub fn ssh_connection(&self, url: &str) -> PathBuf {
         let mut hasher = DefaultHasher::new();
         url.hash(&mut hasher);
         self.path.join(format!("{SSH_PREFIX}{:016x}", hasher.finish()))
     }
 
-    /// All of them.
+    /// Returns the paths of all ssh control sockets in the directory.
     pub fn ssh_connections(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
         let is_one = |entry: &fs::DirEntry| {
@@ -175,12 +181,13 @@ impl RuntimeDir {
         entries.filter(is_one).map(|entry| entry.path()).collect()
     }
 
-    /// Where the deputy `pid` leaves the dump without which its death would not show that there was one.
+    /// Returns the directory for the core dump of deputy `pid`. The deputy must really dump core for its wait
+    /// status to show a dump.
     pub fn dump_of(&self, pid: u32) -> PathBuf {
         self.path.join(format!("{DUMP_PREFIX}{pid}"))
     }
 
-    /// Removes what deputies have left whose agent had died.
+    /// Removes core dumps left by deputies whose agent died.
     pub fn remove_dumps(&self) {
         for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
             if entry
@@ -193,7 +200,7 @@ impl RuntimeDir {
         }
     }
 
-    /// Makes the directory if it is missing, and refuses one that others could use.
+    /// Creates the directory if it is missing, and checks that it is private to this user.
     pub fn prepare(&self) -> Result<(), RuntimeError> {
         let io = |source| RuntimeError::Io {
             path: self.path.clone(),
@@ -207,7 +214,7 @@ impl RuntimeDir {
         self.check()
     }
 
-    /// Refuses a directory that others could use.
+    /// Checks that the directory is owned by and private to this user.
     pub fn check(&self) -> Result<(), RuntimeError> {
         let found = fs::symlink_metadata(&self.path).map_err(|source| RuntimeError::Io {
             path: self.path.clone(),
@@ -225,15 +232,16 @@ impl RuntimeDir {
     }
 }
 
-/// What decides which files this process finds by a path: its mount namespace, which has a number of its own, and its root.
+/// Identifies this process's view of the file system by its mount namespace id and root inode.
 fn own_view() -> String {
     let mounts = fs::read_link("/proc/self/ns/mnt").unwrap_or_default();
-    // A guest knows home's file systems by other numbers.
+    // Omit the device number, which differs when seen from a guest.
     let root = fs::metadata("/").map_or(0, |root| root.ino());
     format!("{} {root}\n", mounts.display())
 }
 
-/// Why a user cannot have his directory in another one: su(1) and cron(8) leave names of those that are not there, or are another user's.
+/// Returns the reason `base` cannot hold the runtime directory, if any. su(1) and cron(8) can leave
+/// `XDG_RUNTIME_DIR` pointing to a missing directory or another user's.
 fn why_unusable(base: &Path, uid: u32) -> Option<&'static str> {
     let is_long = base.join("afield").as_os_str().len() + SOCKET_NAME_BYTES_MAX > SOCKET_PATH_BYTES_MAX;
     match fs::metadata(base) {

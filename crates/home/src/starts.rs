@@ -1,4 +1,5 @@
-//! The file that says which jobs begin at home although their user names a node. Agents and supervisors write to it, one at a time.
+//! The file that lists jobs to start at home even though the user names a node. Agents and supervisors update
+//! it under a lock.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -9,30 +10,30 @@ use afield_sched::Starts;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-/// Longest wait for somebody else who changes the file: a supervisor serves nobody meanwhile.
+/// Maximum time to wait for the file's lock. A supervisor cannot serve its job while it waits.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Between two tries to lock it.
+/// Interval between attempts to acquire the lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
-/// The file, beside the one with the profiles of programs.
+/// Returns the path of the `starts` file, which is next to the program profiles.
 fn file(profiles: &Path) -> PathBuf {
     profiles.with_file_name("starts")
 }
 
-/// Reads the file. One that is missing or malformed counts as empty.
+/// Reads the `starts` file. A missing or malformed file counts as empty.
 pub fn read(profiles: &Path) -> Starts {
     let stored = fs::read(file(profiles)).unwrap_or_default();
     Starts::decode(&stored).unwrap_or_default()
 }
 
-/// Changes the file.
+/// Applies `change` to the `starts` file under its lock.
 pub fn change(profiles: &Path, change: impl FnOnce(&mut Starts)) -> io::Result<()> {
     let path = file(profiles);
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder)?;
     }
-    // The file itself is replaced, so that readers always find a whole one.
+    // Lock a separate file: the data file is replaced atomically, so that readers never see a partial one.
     let _lock = lock(&path.with_extension("lock"))?;
     let mut starts = read(profiles);
     change(&mut starts);
@@ -79,7 +80,7 @@ mod tests {
         });
         let starts = read(&profiles);
         assert!((0..4).all(|number| starts.lost(&program(number), "far").is_some()));
-        // Somebody who was stopped keeps nobody waiting for long.
+        // A stopped lock holder does not block others for long.
         let stopped = lock(&directory.join("starts.lock")).unwrap();
         assert!(change(&profiles, |starts| starts.forget(&program(0), "far")).is_err());
         drop(stopped);

@@ -1,6 +1,6 @@
-//! The nodes that this home trusts: a file like ssh's `known_hosts`.
+//! The nodes that this home trusts, stored in a file like ssh's `known_hosts`.
 //!
-//! Each line is `NAME HOST:PORT FINGERPRINT`; what follows a `#` is a remark. A name stands once.
+//! Each line is `NAME HOST:PORT FINGERPRINT`, and `#` starts a comment. Names must be unique.
 
 use std::path::{Path, PathBuf};
 
@@ -12,15 +12,15 @@ use crate::place::is_address;
 /// A trusted node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrustedNode {
-    /// For `--on`.
+    /// The node's name, as used with `--on`.
     pub name: String,
-    /// `HOST:PORT`.
+    /// The node's address, as `HOST:PORT`.
     pub address: String,
-    /// The key that it has to have.
+    /// The fingerprint of the key that the node must present.
     pub key: Fingerprint,
 }
 
-/// The file of trusted nodes.
+/// The parsed file of trusted nodes.
 #[derive(Debug, Clone)]
 pub struct TrustedNodes {
     path: PathBuf,
@@ -28,10 +28,10 @@ pub struct TrustedNodes {
 }
 
 impl TrustedNodes {
-    /// Reads the file. A missing one is an empty one.
+    /// Reads the file of trusted nodes. A missing file counts as empty.
     ///
     /// # Errors
-    /// Others may write to it, or a line makes no sense.
+    /// Fails if other users can write to the file or a line is malformed.
     pub fn load(path: &Path) -> Result<Self, FileError> {
         let text = match files::read(path, Others::Read) {
             Err(error) if error.is_missing() => String::new(),
@@ -60,22 +60,22 @@ impl TrustedNodes {
         })
     }
 
-    /// The file.
+    /// Returns the path that the list was loaded from.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// All of them, in the file's order.
+    /// Returns all trusted nodes in file order.
     pub fn all(&self) -> &[TrustedNode] {
         &self.nodes
     }
 
-    /// The one with this name.
+    /// Returns the trusted node called `name`.
     pub fn named(&self, name: &str) -> Option<&TrustedNode> {
         self.nodes.iter().find(|node| node.name == name)
     }
 
-    /// The first one at this address.
+    /// Returns the first trusted node at `address`.
     pub fn at(&self, address: &str) -> Option<&TrustedNode> {
         self.nodes.iter().find(|node| node.address == address)
     }
@@ -105,7 +105,7 @@ fn node_of(line: &str) -> Result<Option<TrustedNode>, String> {
     }
 }
 
-/// Why a node cannot have this name.
+/// Checks that `name` is a valid node name.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |letter: char| letter.is_alphanumeric() || matches!(letter, '-' | '_' | '.');
     if matches!(name, "embedded" | "home") {
@@ -119,10 +119,11 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// Adds a node, in place of one with the same name and key. False if it was there just so.
+/// Adds a trusted node, replacing an entry with the same name and key. Returns `false` if an identical entry
+/// exists.
 ///
 /// # Errors
-/// Another key is trusted under this name.
+/// Fails if the name is already trusted with a different key.
 pub fn add(path: &Path, node: &TrustedNode) -> Result<bool, FileError> {
     files::change(path, |text| {
         let known = TrustedNodes::parse(path, text)?;
@@ -149,7 +150,7 @@ pub fn add(path: &Path, node: &TrustedNode) -> Result<bool, FileError> {
     })
 }
 
-/// Removes the node of a name. False if there is none.
+/// Removes the trusted node called `name`. Returns `false` if there is none.
 pub fn remove(path: &Path, name: &str) -> Result<bool, FileError> {
     files::change(path, |text| {
         let new = without(text, name);

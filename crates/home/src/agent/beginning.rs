@@ -1,4 +1,4 @@
-//! Jobs that begin at home although their user names a node: the last such job did little there but wait for home.
+//! Starts a job at home, although the user named a node, if its previous run there mostly waited for home.
 
 use std::time::Duration;
 
@@ -12,15 +12,16 @@ use super::migration::HOME;
 use crate::messages::RunRequest;
 use crate::starts;
 
-/// The program by which later jobs of the same kind are recognised.
+/// Returns the key that identifies later runs of the same job.
 pub(super) fn program_of(spawn: &Spawn) -> Program {
     Program::new(&spawn.program, &spawn.arguments)
 }
 
 impl Agent {
-    /// The time that the last such job has lost on its node by waiting, if this one is to begin at home therefore.
+    /// Decides whether a job starts at home. If so, returns the time that its previous run lost on the node
+    /// waiting for home.
     pub(super) fn begins_here(&self, pid: u32, request: &RunRequest) -> Option<Duration> {
-        // Programs of a job below another supervisor would go to that one's nodes.
+        // Under another supervisor, the job's programs would be sent to that supervisor's nodes.
         if !request.may_begin_here || request.stay || self.supervisor_above(pid).is_some() {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Questions to the agent. None of them starts one.
+//! Client requests to the agent. None of them starts an agent.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -26,141 +26,142 @@ use crate::place::Place;
 use crate::run::StartError;
 use crate::runtime::{RuntimeDir, RuntimeError};
 
-/// Why the agent could not be asked.
+/// An error from a request to the agent.
 #[derive(Debug, Error)]
 pub enum ClientError {
-    /// Its directory cannot be used.
+    /// The agent's runtime directory is unusable.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The conversation failed.
+    /// I/O on the agent's socket failed.
     #[error("agent at {}: {source}", path.display())]
     Io {
-        /// The socket.
+        /// Path of the agent's socket.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It is of another version.
+    /// The running agent has a different version.
     #[error("the running agent is afield {theirs}, this is {ours}: stop it with `afield agent stop`")]
     Version {
-        /// Its version.
+        /// The agent's version.
         theirs: String,
-        /// This program's.
+        /// This program's version.
         ours: String,
     },
-    /// It said no.
+    /// The request was refused, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// What it said is not an answer.
+    /// The agent's reply was malformed or unexpected.
     #[error("agent at {}: unreadable answer", path.display())]
     Garbled {
-        /// The socket.
+        /// Path of the agent's socket.
         path: PathBuf,
     },
 }
 
-/// A process that is afield, as `afield ps` shows it.
+/// A process running on a node, as shown by `afield ps`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Process id, of deputy and guest alike.
+    /// Process id, shared by the deputy and the guest.
     pub pid: u32,
     /// Pid of the job's first process.
     pub job: u32,
-    /// Arguments, joined by spaces.
+    /// Command-line arguments, joined by spaces.
     pub command: String,
     /// The node's name as the user gave it.
     pub node: String,
-    /// What it does.
+    /// Run state of the process.
     pub state: State,
-    /// Its round trips so far, for each of [`Cause::ALL`](super::trips::Cause::ALL).
+    /// Round trips so far, for each cause in [`Cause::ALL`](super::trips::Cause::ALL).
     pub trips: [Count; 4],
-    /// When it was started or forked, milliseconds since 1970.
+    /// Start or fork time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
 }
 
-/// What a process does.
+/// Run state of a guest process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// It is being set up on the node.
+    /// The process is being set up on the node.
     Starting,
-    /// It may compute.
+    /// The process has started and is not stopped.
     Running,
-    /// It is stopped.
+    /// The process is stopped.
     Stopped,
-    /// Its node cannot be reached.
+    /// The process's node is unreachable.
     WithoutContact,
 }
 
-/// A link to a node, as `afield ps --links` shows it.
+/// A link to a node, as shown by `afield ps --links`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The node's name as the user gave it.
     pub node: String,
-    /// Processes on it.
+    /// Number of processes on the node.
     pub processes: u32,
-    /// What there is to say of a link between machines; nothing of an embedded node's, which cannot be lost.
+    /// Network statistics; `None` for the embedded node, whose link cannot be lost.
     pub transport: Option<Transport>,
 }
 
-/// A link between machines.
+/// State and statistics of a network link to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transport {
-    /// For how long there has been no connection; `None`: there is one.
+    /// Time since the connection was lost; `None` while connected.
     pub down: Option<Duration>,
-    /// Round trip, smoothed and the least.
+    /// Smoothed and minimum round-trip time.
     pub round_trip: Option<(Duration, Duration)>,
     /// Bytes sent and received.
     pub bytes: (u64, u64),
     /// Frames sent and received.
     pub frames: (u64, u64),
-    /// Bytes that the node has not acknowledged, and that wait to be sent.
+    /// Bytes that are unsent or not yet acknowledged by the node.
     pub unacknowledged_bytes: u64,
-    /// How often a lost connection was replaced.
+    /// Number of times the link has reconnected.
     pub resumes: u64,
 }
 
-/// The agent as a whole.
+/// Status of the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its pid.
+    /// The agent's pid.
     pub pid: u32,
-    /// Its version.
+    /// The agent's version.
     pub version: String,
-    /// When it started, milliseconds since 1970.
+    /// The agent's start time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// Processes that are afield.
+    /// Number of processes running on nodes.
     pub processes: u32,
-    /// Nodes with a session.
+    /// The nodes with which the agent has a session.
     pub nodes: Vec<NodeStatus>,
 }
 
-/// A node with a session.
+/// Status of a node with which the agent has a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its name as the user gave it.
+    /// The node's name as the user gave it.
     pub name: String,
-    /// The name that it has itself.
+    /// The name that the node reports for itself.
     pub own_name: String,
-    /// Its CPUs.
+    /// Number of CPUs on the node.
     pub cpus: u32,
-    /// It has not been heard for so long, and should have been.
+    /// Time since data was last received from the node, if it is considered unreachable.
     pub without_contact: Option<Duration>,
 }
 
-/// What [`stop`] found.
+/// The outcome of [`stop`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stopped {
-    /// There is no agent.
+    /// No agent was running.
     None,
-    /// It has ended.
+    /// The agent has exited.
     Ended,
-    /// It goes on because so many processes are afield. With `force` they would be ended.
+    /// The agent keeps running because this many processes run on nodes. `force` would terminate them.
     Busy(u32),
-    /// It goes on because it has so many locks, services and messages of programs. With `force` they would be lost.
+    /// The agent keeps running because it holds this many locks, services and messages. `force` would discard
+    /// them.
     Holds(u32),
 }
 
-/// The processes that are afield, by pid. No agent: none.
+/// Lists the processes running on nodes, sorted by pid. The list is empty if no agent is running.
 pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     let Some(mut conversation) = Conversation::begin(runtime)? else {
         return Ok(Vec::new());
@@ -171,7 +172,7 @@ pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     }
 }
 
-/// The links to nodes. No agent: none.
+/// Lists the links to nodes. The list is empty if no agent is running.
 pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
     let Some(mut conversation) = Conversation::begin(runtime)? else {
         return Ok(Vec::new());
@@ -182,8 +183,8 @@ pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
     }
 }
 
-/// What the process with this pid and its job have waited for; the pid may be that of a job which has ended. No agent, or no such
-/// process: `None`.
+/// Returns the round-trip statistics of a process and its job. `pid` may also name a finished job. Returns
+/// `None` if no agent is running or the pid is unknown.
 pub fn explain(runtime: &RuntimeDir, pid: u32) -> Result<Option<Explained>, ClientError> {
     let Some(mut conversation) = Conversation::begin(runtime)? else {
         return Ok(None);
@@ -194,7 +195,8 @@ pub fn explain(runtime: &RuntimeDir, pid: u32) -> Result<Option<Explained>, Clie
     }
 }
 
-/// How nodes are, each with its name; those that have not answered within `time_max` count as unreachable. There has to be an agent.
+/// Queries the state of the named nodes. A node that does not reply within `time_max` counts as unreachable.
+/// Requires a running agent.
 pub fn nodes(
     runtime: &RuntimeDir,
     nodes: Vec<(Place, String)>,
@@ -214,8 +216,8 @@ pub fn nodes(
     }
 }
 
-/// Waits until there is room for a job, and says what has come of that; `waits` is told how many are before it, and how many wait, whenever that changes.
-/// The job then has to be this process. There has to be an agent.
+/// Queues a job until capacity is available and returns the outcome. `waits` is called whenever the queue
+/// position or length changes. The calling process must then become the job. Requires a running agent.
 pub fn await_turn(
     runtime: &RuntimeDir,
     wish: Wish,
@@ -241,7 +243,8 @@ pub fn await_turn(
     }
 }
 
-/// Changes the queue, and says what waits; `None` if no such process does. No agent: nothing waits.
+/// Applies `change` to the job queue and returns the queued jobs, or `None` if `pid` is not queued. Without
+/// an agent, the queue is empty.
 pub fn queue(runtime: &RuntimeDir, pid: u32, change: Change) -> Result<Option<Vec<Queued>>, ClientError> {
     let Some(mut conversation) = Conversation::begin(runtime)? else {
         return Ok(matches!(change, Change::Show).then(Vec::new));
@@ -257,11 +260,11 @@ fn own_environment() -> Vec<Vec<u8>> {
     environment.into_iter().map(|entry| entry.into_bytes()).collect()
 }
 
-/// Ends the agents of a directory, those with other views of files among them, and waits until they have. It refuses while processes are afield unless
-/// `force` is set. Agents of other versions are ended too.
+/// Stops all agents of a runtime directory, including those of other file system views and other versions,
+/// and waits for them to exit. An agent with running guests refuses unless `force` is set.
 pub fn stop(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     let mut outcome = Stopped::None;
-    // One that goes on need not keep the others.
+    // Stop the remaining agents even if one refuses.
     for runtime in std::iter::once(runtime.clone()).chain(runtime.views()) {
         match stop_one(&runtime, force)? {
             Stopped::None => {}
@@ -293,13 +296,13 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
         Err(source) => return Err(ClientError::Io { path, source }),
     };
     let mut conversation = Conversation::greet(socket, path)?;
-    // Of an agent of another version this is all that must be understood.
+    // `Stop` is the only request that must work across versions.
     conversation.version = None;
     let process = conversation.process();
     match conversation.ask(&Request::Stop { force })? {
         Answer::Ending => {
             conversation.wait_end()?;
-            // A process that ends closes its files first.
+            // An exiting process closes its files before it is gone.
             if let Some(process) = process {
                 wait_for(&process);
             }
@@ -311,7 +314,7 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     }
 }
 
-/// The agent's own state. No agent: `None`.
+/// Returns the agent's status, or `None` if no agent is running.
 pub fn status(runtime: &RuntimeDir) -> Result<Option<Status>, ClientError> {
     let Some(mut conversation) = Conversation::begin(runtime)? else {
         return Ok(None);
@@ -322,7 +325,7 @@ pub fn status(runtime: &RuntimeDir) -> Result<Option<Status>, ClientError> {
     }
 }
 
-/// Where the time of null calls to a node goes. There has to be an agent.
+/// Measures the latency breakdown of null RPCs to a node. Requires a running agent.
 pub fn measure(
     runtime: &RuntimeDir,
     place: Place,
@@ -343,7 +346,8 @@ pub fn measure(
     }
 }
 
-/// Moves a process to a node, or home; `watcher` hears how that goes. The process stays where it is if this program ends before that.
+/// Migrates a process to a node or to home, reporting progress to `watcher`. If the caller exits first, the
+/// process stays where it is.
 pub fn move_to(
     runtime: &RuntimeDir,
     pid: u32,
@@ -354,7 +358,7 @@ pub fn move_to(
     let Some(mut conversation) = Conversation::begin(runtime)? else {
         return Err(ClientError::Refused(format!("no process {pid} is afield")));
     };
-    // Stopping its threads and making others takes as long as it takes.
+    // Stopping and recreating the threads can take arbitrarily long.
     let unlimited = conversation.socket.set_read_timeout(None);
     unlimited.map_err(|source| conversation.io(source))?;
     let request = Request::Move {
@@ -377,18 +381,18 @@ pub fn move_to(
     }
 }
 
-/// Waits for a process's end, as long as one may wait for its words.
+/// Waits up to `ANSWER_TIME_MAX` for the process behind a pidfd to exit.
 fn wait_for(process: &OwnedFd) {
     let limit = Timespec {
         tv_sec: ANSWER_TIME_MAX.as_secs() as i64,
         tv_nsec: 0,
     };
     let mut polls = [PollFd::new(process, PollFlags::IN)];
-    // An end that is not seen in time comes all the same: it has closed all it had.
+    // A timeout is harmless: the process has closed its files and is about to exit.
     let _ = rustix::io::retry_on_intr(|| poll(&mut polls, Some(&limit)));
 }
 
-/// Longest wait for the agent's words.
+/// Maximum time to wait for a reply from the agent.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A connection to the agent.
@@ -396,12 +400,12 @@ struct Conversation {
     path: PathBuf,
     socket: UnixStream,
     incoming: Incoming,
-    /// The agent's version, if it is another.
+    /// The agent's version, if it is incompatible with this program's.
     version: Option<String>,
 }
 
 impl Conversation {
-    /// Greets the agent; `None` if there is none.
+    /// Connects to the agent and performs the handshake. Returns `None` if no agent is running.
     fn begin(runtime: &RuntimeDir) -> Result<Option<Self>, ClientError> {
         let path = runtime.socket();
         match runtime.check() {
@@ -472,7 +476,7 @@ impl Conversation {
         }
     }
 
-    /// The agent's process, if it can be seen from here.
+    /// Returns a pidfd for the agent, if it is visible in this pid namespace.
     fn process(&self) -> Option<OwnedFd> {
         let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
         rustix::process::pidfd_open(peer.pid, PidfdFlags::empty()).ok()

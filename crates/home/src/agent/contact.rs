@@ -1,7 +1,7 @@
-//! A node that cannot be reached: what the users of its jobs are told, and what their signals do meanwhile.
+//! Handles unreachable nodes: notifies the users of their jobs and acts on signals during the outage.
 //!
-//! The link goes on by itself when there is a connection again. Until then no guest hears of a signal, so home acts on those that end or stop a
-//! job, as on a program that does not handle them.
+//! The link resumes automatically after a reconnect. Until then no signal reaches a guest, so home applies
+//! the default action of the signals that terminate or stop a job.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,30 +16,32 @@ use super::lock;
 use super::session::{Session, SessionError};
 use crate::messages::ToDeputy;
 
-/// A connection that is lost has not been replaced for so long.
+/// Time without a connection after which a node counts as unreachable.
 const DOWN_MAX: Duration = Duration::from_secs(2);
 
-/// Nothing has come for so long: a ping, one of which is sent every two seconds, was not answered for two.
+/// Silence after which a node counts as unreachable: the two-second ping interval plus two seconds for the
+/// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// After so long the programs of spread jobs are given up: no user decides about them, and other nodes can do their work.
+/// Silence after which a node's `--spread` programs are abandoned. No user manages them individually, and
+/// other nodes can do their work.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Most signals that are remembered until it is known whether there is contact.
+/// Maximum number of recent signals remembered in case the node turns out to be unreachable.
 const SIGNALS_MAX: usize = 64;
 
-/// Whether there is contact with a node.
+/// Tracks whether a node is reachable.
 #[derive(Debug, Default)]
 pub struct Contact {
     is_lost: AtomicBool,
-    /// When the node was heard last before that.
+    /// The last time data arrived from the node before it became unreachable.
     heard: Mutex<Option<Instant>>,
-    /// Signals of the last seconds, which the node may not have got.
+    /// Signals sent in the last few seconds, which the node may not have received.
     signals: Mutex<VecDeque<(Instant, Weak<DeputyEntry>, i32)>>,
 }
 
 impl Contact {
-    /// Whether there is none, and users have been told so.
+    /// Returns whether the node has been reported to users as unreachable.
     pub fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }
@@ -50,7 +52,7 @@ fn is_without_contact(status: &Status) -> bool {
 }
 
 impl Session {
-    /// For how long the node has not been heard, if users have been told so.
+    /// Returns how long the node has been silent, if it has been reported as unreachable.
     pub(super) fn without_contact(&self) -> Option<Duration> {
         self.contact
             .is_lost()
@@ -58,13 +60,13 @@ impl Session {
             .flatten()
     }
 
-    /// Whether the link has a connection, by which something has come lately.
+    /// Returns whether the link is connected and has recently received data.
     pub(super) fn is_connected(&self) -> bool {
         let status = self.writer.status();
         status.is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
     }
 
-    /// Looks whether there is contact, and tells of a change.
+    /// Checks whether the node is reachable and notifies its jobs of any change.
     pub(super) fn watch_contact(&self) -> Result<(), SessionError> {
         let Some(status) = self.writer.status() else {
             return Ok(());
@@ -101,11 +103,11 @@ impl Session {
 
     fn silence(&self, silent: Duration, job: u32) -> String {
         let (name, seconds) = (&self.name, silent.as_secs());
-        // Editors and the like get Ctrl-C as a character.
+        // Mention `kill` because programs such as editors read Ctrl-C as a character.
         format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job")
     }
 
-    /// Tells a job that begins now, and waits for a node that cannot be reached.
+    /// Notifies a newly started job if its node is currently unreachable.
     pub(super) fn tell_of_silence(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         match self.without_contact() {
             Some(silent) => {
@@ -116,14 +118,16 @@ impl Session {
         }
     }
 
-    /// Ends the programs of spread jobs: a build goes on without this node, or fails and says why.
+    /// Terminates this node's `--spread` programs, so that a build either continues without the node or fails
+    /// with an explanation.
     fn give_up_spread(&self, silent: Duration) {
         let why = format!("no contact for {} s", silent.as_secs());
         let mut spread = self.all_deputies();
         spread.retain(|deputy| deputy.job_record.supervisor.is_some());
         for deputy in spread {
             if !std::mem::replace(&mut lock(&deputy.status).given_up, true) {
-                // Its guest ends when the node hears that it has. One that cannot be told has ended.
+                // The guest is killed when the node learns of the deputy's exit. An error means the deputy is
+                // already gone.
                 let _ = self.tell(&deputy, 0, &ToDeputy::Gone(self.gone(&why)), None);
             }
         }
@@ -140,13 +144,15 @@ impl Session {
         Ok(())
     }
 
-    /// A deputy has got a signal. True if home has acted on it, in place of a node that cannot be reached.
+    /// Handles a deputy's signal at home if the node is unreachable. Returns `true` if the signal was
+    /// handled.
     pub(super) fn is_for_home(&self, deputy: &Arc<DeputyEntry>, signal: i32) -> Result<bool, SessionError> {
         if !ACTED_ON.contains(&signal) {
             return Ok(false);
         }
         if self.contact.is_lost() {
-            // What was last seen may be a second old, and a guest that can be reached again handles its signals itself.
+            // The last check may be a second old, and a guest that is reachable again handles its own
+            // signals.
             self.watch_contact()?;
         }
         if self.contact.is_lost() {
@@ -162,10 +168,10 @@ impl Session {
         Ok(false)
     }
 
-    /// Does what a signal does to a program that does not handle it.
+    /// Applies a signal's default action (terminate or stop) to a deputy.
     fn act_on_signal(&self, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
         if signal != libc::SIGTSTP {
-            // The guest ends when the node hears that its deputy has.
+            // The guest is killed when the node learns of the deputy's exit.
             return self.tell(deputy, 0, &ToDeputy::Exit { status: signal }, None);
         }
         lock(&deputy.status).stopping = true;
@@ -183,7 +189,7 @@ impl Session {
     }
 }
 
-/// Signals by which users end or stop jobs.
+/// The signals with which users terminate or stop jobs.
 const ACTED_ON: [i32; 5] = [
     libc::SIGINT,
     libc::SIGQUIT,

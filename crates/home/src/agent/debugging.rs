@@ -1,7 +1,9 @@
-//! Debuggers that start a program in another thread than their first.
+//! Support for debuggers that start their tracee from a thread other than the main thread.
 //!
-//! Natively the thread that has forked traces the program, and no other thread can. At home `PTRACE_TRACEME` would choose the debugger's first thread, since the debugger's deputy has forked there.
-//! So the agent, which still traces both processes, has the right thread attach, and continues the program as if its call had succeeded.
+//! Natively, only the thread that forked traces the program. After migrating home, `PTRACE_TRACEME` would
+//! select the debugger's main thread, because that is where the debugger's deputy forked. The agent, which
+//! still traces both processes, therefore makes the correct thread attach, and resumes the program as if its
+//! call had succeeded.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,10 +14,11 @@ use afield_image::{Call, Caller, Injector};
 use crate::proc;
 use crate::sys::process;
 
-/// Longest wait for the program to stop.
+/// Maximum time to wait for the tracee to stop.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Has the thread `tracer` trace the process `traced`, which has one thread and waits in `PTRACE_TRACEME`. The calling thread traces both, and both are stopped. After an error `traced` is killed.
+/// Makes the thread `tracer` attach to `traced`, a single-threaded process blocked in `PTRACE_TRACEME`. Both
+/// must be stopped tracees of the calling thread. Kills `traced` on error.
 pub(super) fn have_traced(tracer: i32, traced: i32) -> io::Result<()> {
     let attached = hand_over(traced).and_then(|()| attach(tracer, traced));
     attached.inspect_err(|_| {
@@ -39,7 +42,7 @@ fn hand_over(traced: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// Has the thread attach to the process, and continue it without the stop signals.
+/// Injects calls into `tracer` that attach to `traced` and resume it, discarding the stop signals.
 fn attach(tracer: i32, traced: i32) -> io::Result<()> {
     let failed = |error: afield_image::Error| io::Error::other(error.to_string());
     let (before, blocked) = (ptrace::registers(tracer)?, ptrace::blocked(tracer)?);

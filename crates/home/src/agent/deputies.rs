@@ -1,4 +1,4 @@
-//! A deputy as the agent knows it.
+//! The agent's per-deputy state.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::File;
@@ -24,120 +24,123 @@ use super::{lock, now_ms};
 use crate::channel::{ChannelError, Incoming, Outgoing};
 use afield_export::files::Occupied;
 
-/// Most bytes that may wait for a deputy which does not read. A node that sends more at once is not one of ours.
+/// Maximum number of bytes queued for a deputy that is not reading. A well-behaved node never has more in
+/// flight.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
-/// Of a job's process, or of one that was forked from it.
+/// The agent's record of a deputy, for a job's first process or one of its descendants.
 #[derive(Debug)]
 pub struct DeputyEntry {
-    /// Its pid, which is the guest's.
+    /// Pid of the deputy, which is also the guest's pid.
     pub pid: u32,
-    /// The job's first process.
+    /// Pid of the job's first process.
     pub job: u32,
-    /// The same with all its processes.
+    /// State shared by all processes of the job.
     pub job_record: Arc<Job>,
-    /// Who waits for it, if that is a deputy.
+    /// Pid of the parent process, if that is a deputy.
     pub parent: Option<u32>,
-    /// Who forked it, as a child or as a sibling.
+    /// Pid of the deputy that forked this one, as its child or sibling.
     pub maker: Option<u32>,
-    /// When it was started or forked.
+    /// Start or fork time, in milliseconds since the Unix epoch.
     started_ms: AtomicU64,
-    /// Report calls that are not supported.
+    /// Whether to report unsupported system calls to the user.
     pub verbose: bool,
     channel: OwnedFd,
     outgoing: Mutex<Outgoing>,
-    /// How many orders that it does not answer it has been given, and how many of them it is known to have carried out.
+    /// Number of one-way commands sent to the deputy, and how many of them it is known to have executed.
     orders: AtomicU64,
     carried_out: AtomicU64,
-    /// Orders after which it was asked to say that it has carried them out, and has not said so yet.
+    /// Sequence numbers of one-way commands for which a confirmation was requested and has not arrived.
     asked_about: Mutex<VecDeque<u64>>,
-    /// The switchboard's.
+    /// Receive buffer of the deputy's channel, normally read by the session's event loop.
     pub incoming: Mutex<Incoming>,
-    /// What changes.
+    /// The deputy's mutable state.
     pub status: Mutex<EntryStatus>,
-    /// Its round trips so far.
+    /// The guest's round trips to home so far.
     pub tally: Mutex<Tally>,
-    /// `/proc/PID/stat`, kept open, so that it is this process's and no later one's.
+    /// `/proc/PID/stat`, kept open to guard against pid reuse.
     stat: Option<File>,
-    /// `/proc/PID/wchan`, likewise: where in the kernel its main thread waits.
+    /// `/proc/PID/wchan`, which shows where the main thread sleeps. Kept open to guard against pid reuse.
     wchan: Option<File>,
-    /// Counts when it takes signals, or what has become ready, of which the node has not been told.
+    /// An eventfd that is nonzero while the deputy has consumed signals or readiness events not yet forwarded
+    /// to the node.
     announced: OnceLock<OwnedFd>,
-    /// Readable when something has become ready that the deputy has not taken. Only if the guest polls home objects.
+    /// The deputy's epoll instance, readable while it has unconsumed readiness events. Set only if the guest
+    /// polls descriptors held at home.
     watching: OnceLock<OwnedFd>,
-    /// The number of the session that listens to it.
+    /// Number of the session that reads the deputy's channel.
     listener: AtomicU64,
 }
 
-/// What changes about a deputy.
+/// The mutable state of a deputy.
 #[derive(Debug, Default)]
 pub struct EntryStatus {
-    /// Arguments, joined by spaces.
+    /// Command-line arguments, joined by spaces.
     pub command: String,
-    /// The program, as far as home has seen it begin.
+    /// The guest's program and its startup as observed by home, for prefetching.
     pub program: prefetch::Executed,
-    /// Deputies that are ready for its next children.
+    /// Deputies pre-forked for the guest's next children.
     pub spares: Owner,
-    /// Children that the program has made.
+    /// Number of children that the program has forked.
     pub made: u32,
-    /// The program has been executed.
+    /// The guest has executed its program.
     pub started: bool,
-    /// Its deputy dumps core, as the guest has.
+    /// The guest has dumped core, and the deputy is doing the same.
     pub dumps: bool,
-    /// It was told that its node has been silent for too long.
+    /// The deputy has been notified that its node has been silent for too long.
     pub given_up: bool,
-    /// It will end by itself: its end needs no `Kill`.
+    /// The deputy's exit is expected, so the node needs no `Kill`.
     pub ending: bool,
-    /// It was made for a fork that was taken back.
+    /// The deputy was created for a fork that was cancelled.
     pub hidden: bool,
-    /// It was asked to stop itself, and has not told that it runs again.
+    /// The deputy was asked to stop itself and has not yet reported that it continued.
     pub stopping: bool,
-    /// It was found stopped by somebody else.
+    /// The deputy was found to have been stopped by another process.
     pub held: bool,
     /// It is stopped, but works for a move.
     pub runs_while_stopped: bool,
     /// The thread that runs it meanwhile.
     pub runner: Option<super::migration::stopped::Runner>,
-    /// Keeps its program's file as it is.
+    /// Guard that protects the guest's executable from writes.
     pub executes: Option<Arc<Executed>>,
-    /// Root is a user like others to it (`SECBIT_NOROOT`).
+    /// The process has `SECBIT_NOROOT` set, so uid 0 grants it no capabilities.
     pub no_root: bool,
-    /// Its priority, as the node has been told.
+    /// The nice value last sent to the node.
     pub nice: i8,
-    /// Files of which the deputy has a descriptor for record locks: node and access mode.
+    /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
-    /// The same of the node that its guest is about to leave.
+    /// During a migration, the `lock_files` entries that belong to the source node.
     pub left_lock_files: HashSet<(u64, u32)>,
-    /// Its working directory, and at its start what is above that.
+    /// The guest's working directory and, initially, its ancestors.
     pub directory: Vec<Occupied>,
-    /// Signals of which the node has been told before the deputy has got them.
+    /// Signals forwarded to the node before the deputy dequeued them.
     pub foretold: HashSet<i32>,
-    /// It has been given the memory that the node shares.
+    /// The deputy has been sent the memory area shared with the node.
     pub has_area: bool,
-    /// Shared objects that it has been given.
+    /// Handles of the shared objects that have been sent to the deputy.
     pub lent: HashSet<u64>,
-    /// What children have used for whom it has waited.
+    /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
-    /// What children have used who have ended.
+    /// Resource usage of children that have exited but are not yet reaped, by pid.
     pub ended_children: HashMap<u32, Usage>,
-    /// Calls that the job's user was told of.
+    /// Unsupported system calls already reported to the job's user.
     pub told: HashSet<u32>,
-    /// Words of the node that the job's user was told.
+    /// Notices from the node already shown to the job's user.
     pub noticed: HashSet<String>,
-    /// Its guest does not come home for a call that is possible only there.
+    /// The guest does not migrate home for system calls that only work there.
     pub stays: bool,
-    /// Its guest is being brought home to dump core there.
+    /// The guest is migrating home to dump core.
     pub crashes: bool,
     /// The session whose request for another CPU is being handled.
     pub needs_cpu: Option<u64>,
-    /// What it has said to its guest while that is being moved.
+    /// The deputy's messages to its guest, buffered during a migration.
     pub news: Option<News>,
-    /// From where its guest was moved, the last time last, and how often altogether.
+    /// The guest's most recent migrations, oldest first, and the total number of migrations.
     pub moves: (VecDeque<Moved>, u32),
 }
 
 impl EntryStatus {
-    /// For `afield ps`.
+    /// Returns the run state shown by `afield ps`.
     pub fn state(&self) -> State {
         if !self.started {
             State::Starting
@@ -150,13 +153,14 @@ impl EntryStatus {
 }
 
 impl DeputyEntry {
-    /// How often its guest was moved, and the last times.
+    /// Returns the guest's total number of migrations and the most recent ones.
     pub fn moves(&self) -> (u32, Vec<Moved>) {
         let (last, count) = &lock(&self.status).moves;
         (*count, last.iter().cloned().collect())
     }
 
-    /// A deputy at the other end of `channel`, of which something may have been received already.
+    /// Creates the entry for the deputy at the other end of `channel`. `incoming` holds any data already
+    /// received.
     pub fn new(pid: u32, job: Arc<Job>, parent: Option<u32>, channel: OwnedFd, incoming: Incoming) -> Self {
         Self {
             pid,
@@ -182,7 +186,7 @@ impl DeputyEntry {
         }
     }
 
-    /// The deputy of a child, or of one that is to come, that a deputy has made.
+    /// Creates the entry for a deputy that `maker` has forked for a current or future child.
     pub fn of_child(maker: &Self, pid: u32, parent: Option<u32>, channel: OwnedFd) -> Self {
         let job = Arc::clone(&maker.job_record);
         Self {
@@ -192,32 +196,34 @@ impl DeputyEntry {
         }
     }
 
-    /// When it was started or forked.
+    /// Returns the start or fork time, in milliseconds since the Unix epoch.
     pub fn started_ms(&self) -> u64 {
         self.started_ms.load(Ordering::Relaxed)
     }
 
-    /// Its guest begins now: it was made in advance.
+    /// Resets the start time when a pre-forked deputy is assigned a guest.
     pub fn begin(&self) {
         self.started_ms.store(now_ms(), Ordering::Relaxed);
     }
 
-    /// The number of the session that listens to it. Changed only by who holds [`incoming`](Self::incoming).
+    /// Returns the number of the session that reads the deputy's channel. It changes only while
+    /// [`incoming`](Self::incoming) is locked.
     pub fn listener(&self) -> u64 {
         self.listener.load(Ordering::Acquire)
     }
 
-    /// Another session listens to it from now on.
+    /// Assigns the deputy's channel to another session.
     pub fn set_listener(&self, session: u64) {
         self.listener.store(session, Ordering::Release);
     }
 
-    /// The channel, to wait on.
+    /// Returns the deputy's channel, for polling.
     pub fn channel(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
 
-    /// Gives it a frame without waiting. True if everything is gone; false if the rest has to wait for the socket.
+    /// Sends a frame to the deputy without blocking. Returns `false` if data remains queued until the socket
+    /// is writable.
     pub fn send(
         &self,
         kind: Kind,
@@ -231,7 +237,7 @@ impl DeputyEntry {
         let mut outgoing = lock(&self.outgoing);
         match outgoing.send(self.channel.as_fd(), kind, id, payload, descriptor) {
             Ok(()) => {}
-            // The switchboard will see its end.
+            // The event loop will notice the deputy's exit.
             Err(ChannelError::Closed) => return Ok(true),
             Err(error) => return Err(SendError::Channel(error)),
         }
@@ -242,13 +248,15 @@ impl DeputyEntry {
         }
     }
 
-    /// The number of its last order that it does not answer, unless it is known to have carried that out.
+    /// Returns the sequence number of the last one-way command, unless the deputy is known to have executed
+    /// it.
     pub fn last_owed(&self) -> Option<u64> {
         let last = self.orders.load(Ordering::Acquire);
         (last > self.carried_out.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Whether it is still to be asked to say that it has carried out this order. The caller does so.
+    /// Records a confirmation request for the command `order`. Returns `true` if it is new, in which case the
+    /// caller must send it.
     pub fn asks_about(&self, order: u64) -> bool {
         let mut asked = lock(&self.asked_about);
         let is_new = asked.back() != Some(&order);
@@ -258,25 +266,27 @@ impl DeputyEntry {
         is_new
     }
 
-    /// It has said so: of the order that it was first asked about, and thereby of those before it.
+    /// Records the deputy's reply to the oldest confirmation request. Returns that command's number; all
+    /// earlier commands are confirmed too.
     pub fn has_carried_out(&self) -> Option<u64> {
         let order = lock(&self.asked_about).pop_front()?;
         self.carried_out.fetch_max(order, Ordering::AcqRel);
         Some(order)
     }
 
-    /// Keeps what it is given until it has heard the [first message](Self::tell_first): the process is not yet this program.
+    /// Holds back outgoing frames until the [first message](Self::tell_first) is sent, because the process
+    /// has not executed afield yet.
     pub fn hold(&self) {
         lock(&self.outgoing).hold();
     }
 
-    /// Gives it the message that it expects first.
+    /// Sends the deputy's initial message, before any held frames.
     pub fn tell_first<T: Serialize>(&self, message: &T) -> Result<(), ChannelError> {
         let payload = afield_link::wire::encode(message)?;
         lock(&self.outgoing).send_first(self.channel.as_fd(), Kind::Control, 0, &payload)
     }
 
-    /// Gives it a message.
+    /// Sends a control message to the deputy.
     pub fn tell<T: Serialize>(
         &self,
         id: u64,
@@ -287,7 +297,7 @@ impl DeputyEntry {
         self.send(Kind::Control, id, &payload, descriptor)
     }
 
-    /// It has waited for this child, whose use of resources is its own from now on.
+    /// Adds a reaped child's resource usage to this process's total for children.
     pub fn count_child(&self, pid: u32) {
         let mut status = lock(&self.status);
         if let Some(usage) = status.ended_children.remove(&pid) {
@@ -295,12 +305,13 @@ impl DeputyEntry {
         }
     }
 
-    /// Whether it ends by itself, or has ended, and only the switchboard has not come to it.
+    /// Returns whether the deputy is about to exit, or has exited without the event loop noticing yet.
     pub fn is_leaving(&self) -> bool {
         lock(&self.status).ending || is_ready(&self.channel, PollFlags::empty())
     }
 
-    /// It counts here, from before it takes signals until the node has been told.
+    /// Stores the eventfd that the deputy increments before dequeuing signals. It stays nonzero until they
+    /// are forwarded to the node.
     pub fn set_announced(&self, count: Option<OwnedFd>) {
         let _ = count.map(|count| self.announced.set(count));
     }
@@ -309,19 +320,20 @@ impl DeputyEntry {
         let _ = epoll.map(|epoll| self.watching.set(epoll));
     }
 
-    /// The node has been told of what it has taken.
+    /// Records that the events dequeued by the deputy have been forwarded to the node.
     pub fn has_told(&self) {
         if let Some(count) = self.announced.get() {
             let _ = rustix::io::read(count, &mut [0; 8]);
         }
     }
 
-    /// Whether there is a signal for the guest, or something ready that it polls, of which its node has not been told: home's kernel has it,
-    /// or the deputy has taken it.
+    /// Returns whether a signal or readiness event for the guest has yet to be forwarded to the node, whether
+    /// it is still in home's kernel or already dequeued by the deputy.
     pub fn has_news(&self) -> bool {
-        // A signal has woken the main thread before whoever has sent it goes on. When that waits again, all are taken.
+        // A signal wakes the main thread before the sender continues. If the thread sleeps again, it has
+        // dequeued all signals.
         let has_pending = !self.waits() && pending(self.pid).is_some_and(|signals| signals != 0);
-        // What the deputy takes it has announced before, so that is looked at last.
+        // The deputy increments `announced` before it dequeues anything, so check that last.
         let has = |descriptor: &OnceLock<OwnedFd>| {
             descriptor
                 .get()
@@ -330,7 +342,8 @@ impl DeputyEntry {
         has_pending || has(&self.watching) || has(&self.announced)
     }
 
-    /// Whether the main thread waits for something to happen; false if the kernel does not say.
+    /// Returns whether the deputy's main thread is sleeping in a poll; `false` if the kernel does not report
+    /// it.
     fn waits(&self) -> bool {
         let mut bytes = [0u8; 64];
         let read = |file: &File| file.read_at(&mut bytes, 0).ok();
@@ -340,17 +353,17 @@ impl DeputyEntry {
         }
     }
 
-    /// Sends what waits; true if nothing is left.
+    /// Sends queued output to the deputy. Returns `true` if none remains.
     pub fn flush(&self) -> Result<bool, ChannelError> {
         lock(&self.outgoing).flush(self.channel.as_fd())
     }
 
-    /// Whether something waits to be sent.
+    /// Returns whether output is queued for the deputy.
     pub fn has_pending(&self) -> bool {
         lock(&self.outgoing).pending_bytes() > 0
     }
 
-    /// The guest waits for this, which home does, and whose request has so many bytes.
+    /// Counts a round trip in which the guest waits for `operation` at home. `bytes` is the request size.
     pub fn count_home_call(&self, operation: Operation, bytes: usize) {
         tracing::trace!(
             target: "afield_home::agent::requests",
@@ -362,29 +375,29 @@ impl DeputyEntry {
         lock(&self.tally).add(Cause::HomeCall, operation, bytes);
     }
 
-    /// The answer to that has so many bytes.
+    /// Adds the size of a reply to the round-trip statistics of `operation`.
     pub fn count_answer(&self, operation: Operation, bytes: usize) {
         lock(&self.tally).add_answer(Cause::HomeCall, operation, bytes);
     }
 
-    /// What home's kernel says of it now: whether it is stopped, and its priority.
+    /// Reads from `/proc` whether the deputy is stopped, and its nice value.
     pub fn look(&self) -> Option<(bool, i8)> {
         let mut bytes = [0u8; 512];
         let count = self.stat.as_ref()?.read_at(&mut bytes, 0).ok()?;
         let text = &bytes[..count];
-        // The command's name, before that, may hold anything.
+        // The command name before the last `)` may contain any bytes.
         let end = text.iter().rposition(|&byte| byte == b')')?;
         let mut fields = str::from_utf8(text.get(end + 2..)?)
             .ok()?
             .split_ascii_whitespace();
         let stopped = fields.next()? == "T";
-        // The nineteenth, of which the first was the third.
+        // `nice` is field 19; the state was field 3.
         let nice = fields.nth(15)?.parse().ok()?;
         Some((stopped, nice))
     }
 }
 
-/// Whether a descriptor is ready for something now, or at its end.
+/// Returns whether a descriptor is ready for `wanted` or has hung up, without blocking.
 fn is_ready(file: &OwnedFd, wanted: PollFlags) -> bool {
     let mut polls = [PollFd::new(file, wanted)];
     let now = Timespec {
@@ -394,13 +407,13 @@ fn is_ready(file: &OwnedFd, wanted: PollFlags) -> bool {
     matches!(poll(&mut polls, Some(&now)), Ok(count) if count > 0)
 }
 
-/// Why a frame could not be given to a deputy.
+/// An error sending a frame to a deputy.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// The channel failed in a way that says something about this program.
+    /// The channel failed for a local reason, not because the deputy exited.
     #[error(transparent)]
     Channel(ChannelError),
-    /// More than a guest can have in flight.
+    /// More data is queued than a guest can have in flight.
     #[error("the node floods a deputy")]
     Flood,
 }

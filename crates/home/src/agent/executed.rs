@@ -1,8 +1,10 @@
-//! Keeps the files of programs that guests execute from being written to at home.
+//! Protects the executables of running guests from writes at home.
 //!
-//! Natively the kernel refuses that (`ETXTBSY`): the process would crash. Home's kernel does not know of a program that computes on a node. So a process of
-//! home's executes it as well, and is stopped before its first instruction: one for each file, as long as a guest executes that. The node tells of programs that run
-//! longer than a moment ([`PROGRAM`](afield_link::control::PROGRAM)), so that short ones cost nothing.
+//! Natively the kernel rejects such writes with `ETXTBSY`, since they would crash the process. Home's kernel
+//! is unaware of programs running on a node, so a placeholder process at home executes the same file and is
+//! stopped before its first instruction. There is one per file, for as long as any guest runs it. The node
+//! reports only programs that run for more than a moment ([`PROGRAM`](afield_link::control::PROGRAM)), so
+//! short ones cost nothing.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -11,18 +13,19 @@ use std::sync::{Arc, Mutex, Weak};
 use super::lock;
 use crate::sys::process;
 
-/// Files that are executed here for guests, by device and inode.
+/// The placeholder processes that write-protect guests' executables, by device and inode.
 #[derive(Debug, Default)]
 pub struct Programs(Mutex<HashMap<(u64, u64), Weak<Executed>>>);
 
-/// A process that executes a file, and does nothing.
+/// A stopped process that has executed a file, so that writes to the file fail with `ETXTBSY`.
 #[derive(Debug)]
 pub struct Executed {
     pid: u32,
 }
 
 impl Programs {
-    /// Keeps a file as it is until the result and all its copies are dropped. `None` where that cannot be.
+    /// Write-protects an executable until all clones of the result are dropped. Returns `None` if that is not
+    /// possible.
     pub fn keep(&self, program: &OwnedFd) -> Option<Arc<Executed>> {
         let status = rustix::fs::fstat(program).ok()?;
         let mut all = lock(&self.0);
@@ -39,7 +42,7 @@ impl Programs {
 
 impl Drop for Executed {
     fn drop(&mut self) {
-        // When this returns the file can be written to.
+        // The file is writable again when this returns.
         process::end(self.pid);
     }
 }
@@ -54,7 +57,8 @@ mod tests {
     #[test]
     fn a_file_that_is_executed_cannot_be_written() {
         let path = std::env::temp_dir().join(format!("afield-executed-{}", std::process::id()));
-        // Not by this process: another test's child would have the file open for writing until it executes its program.
+        // Copy in a subprocess. Otherwise another test's child could inherit the writable descriptor and hold
+        // it until `execve`.
         let copied = std::process::Command::new("cp")
             .arg("/bin/true")
             .arg(&path)

@@ -1,8 +1,9 @@
-//! Guests that have ended or begun, and whose deputies are about to.
+//! Waits for deputies to catch up with guests that have exited or started.
 //!
-//! A guest hears on its node what has become of its children, as soon as that is so. Whatever any guest asks or does after that has to find home as it
-//! natively would: the child's process has ended, and is gone if it was waited for. So what comes later from the node waits until
-//! that is so. The same holds for a child whose deputy was [made ahead](super::spares).
+//! A guest learns of a child's exit directly on its node. Any later request from any guest must find home in
+//! the native state: the child's process has exited, and is gone if it was reaped. Later requests from the
+//! node are therefore delayed until that is true. The same applies to the setup of a child whose deputy was
+//! [pre-forked](super::spares).
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -17,19 +18,19 @@ use super::lock;
 use crate::proc;
 use crate::sys::process;
 
-/// Longest wait for all of them, however busy the machine is.
+/// Maximum total time to wait for deputies to exit or start, however busy the machine is.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What that means, for the log. Tests look for it.
+/// Log text for a timeout while waiting for deputies. Tests search for it.
 const HELD_UP: &str = "its node's requests timed out waiting for it";
 
-/// Time between two looks whether somebody has stopped a deputy. That one is not waited for.
+/// Interval between checks for stopped deputies, which are not waited for.
 const STOPPED_LOOK: Duration = Duration::from_millis(50);
 
-/// A session's.
+/// The deputy exits and startups that a session's next request must wait for.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Whether there may be any.
+    /// Fast-path flag, set if any exit or startup may be pending.
     any: AtomicBool,
     known: Mutex<Known>,
     changed: Condvar,
@@ -37,11 +38,11 @@ pub struct Exiting {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Deputies that have been told to end, by pid.
+    /// Pidfds of the deputies that were asked to exit, by pid.
     ending: HashMap<u32, OwnedFd>,
-    /// Those for which their parents' deputies have been told to wait, each with that parent.
+    /// Maps each child that its parent's deputy was asked to reap to that parent.
     awaited: HashMap<u32, u32>,
-    /// Children whose deputies do not have all that they inherit yet, each with its parent.
+    /// Maps each child whose pre-forked deputy still lacks inherited state to its parent.
     settling: HashMap<u32, u32>,
 }
 
@@ -52,7 +53,7 @@ impl Known {
 }
 
 impl Exiting {
-    /// This deputy is about to be told to end. It is a guest's child.
+    /// Records that the deputy of a guest's child is about to be asked to exit.
     pub fn ends(&self, pid: u32) {
         let Some(process) =
             Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
@@ -67,33 +68,33 @@ impl Exiting {
         self.any.store(true, Ordering::Release);
     }
 
-    /// This parent's deputy is about to be told to wait for a child's.
+    /// Records that the deputy `parent` is about to be asked to reap `pid`.
     pub fn is_awaited(&self, parent: u32, pid: u32) {
         lock(&self.known).awaited.insert(pid, parent);
         self.any.store(true, Ordering::Release);
     }
 
-    /// It has.
+    /// Records that the deputy `pid` has been reaped.
     pub fn is_gone(&self, pid: u32) {
         if lock(&self.known).awaited.remove(&pid).is_some() {
             self.changed.notify_all();
         }
     }
 
-    /// This parent's deputy is about to be told that its spare is a child's deputy now.
+    /// Records that the pre-forked deputy `pid` is about to be assigned to a child of `parent`.
     pub fn is_settling(&self, parent: u32, pid: u32) {
         lock(&self.known).settling.insert(pid, parent);
         self.any.store(true, Ordering::Release);
     }
 
-    /// The spare has all that the child inherits.
+    /// Records that a pre-forked deputy has received all the state that the child inherits.
     pub fn has_settled(&self, pid: u32) {
         if lock(&self.known).settling.remove(&pid).is_some() {
             self.changed.notify_all();
         }
     }
 
-    /// This deputy waits for nobody any more.
+    /// Drops the pending operations on the children of a deputy that is gone.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.known);
         known.awaited.retain(|_, parent| *parent != pid);
@@ -102,7 +103,7 @@ impl Exiting {
         self.changed.notify_all();
     }
 
-    /// Waits until all have left.
+    /// Blocks until all pending deputy exits, reaps and startups have completed or timed out.
     pub fn settle(&self) {
         if !self.any.swap(false, Ordering::Acquire) {
             return;
@@ -153,7 +154,7 @@ mod tests {
         exiting.settle();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         exiting.ends(child.id());
-        // It ends now.
+        // Closing stdin makes the child exit.
         drop(child.stdin.take());
         exiting.settle();
         assert!(child.try_wait().unwrap().is_some());

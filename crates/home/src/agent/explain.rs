@@ -1,4 +1,4 @@
-//! What a job has waited for: for `afield explain`.
+//! Per-job round-trip statistics for `afield explain`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,40 +15,40 @@ use super::spread::Supervisor;
 use super::trips::{Count, Line, Tally};
 use super::{lock, now_ms, session::Session};
 
-/// Jobs that have ended and can still be asked about.
+/// Maximum number of finished jobs whose statistics are retained.
 const ENDED_JOBS_MAX: usize = 32;
 
-/// What is known of a job as a whole.
+/// State shared by all processes of a job.
 #[derive(Debug)]
 pub struct Job {
-    /// Pid of its first process.
+    /// Pid of the job's first process.
     pub pid: u32,
-    /// Who wants to know what it uses, if it is the program of a job that is spread.
+    /// The supervisor that receives resource usage reports, if this program is part of a `--spread` job.
     pub supervisor: Option<Arc<Supervisor>>,
     started_ms: u64,
     left: Mutex<Left>,
     /// A process other than the first one has executed a program.
     executes: AtomicBool,
-    /// The thread that looks what the job does on its node.
+    /// The thread that monitors the job's activity on its node.
     follower: OnceLock<Thread>,
 }
 
-/// What processes that have ended leave behind.
+/// Accumulated statistics of a job's exited processes.
 #[derive(Debug, Default)]
 struct Left {
     tally: Tally,
-    /// How many.
+    /// Number of exited processes.
     processes: u32,
-    /// The first process's arguments, when it has ended.
+    /// Command line of the job's first process, once it has exited.
     command: String,
-    /// CPU time.
+    /// Total CPU time of the exited processes.
     cpu: Duration,
-    /// How often the first process was moved, and the last times.
+    /// The first process's total number of migrations and the most recent ones.
     moves: (u32, Vec<Moved>),
 }
 
 impl Job {
-    /// A job that starts now.
+    /// Creates the record of a job that starts now.
     pub fn new(pid: u32, supervisor: Option<Arc<Supervisor>>) -> Arc<Self> {
         Arc::new(Self {
             pid,
@@ -60,12 +60,12 @@ impl Job {
         })
     }
 
-    /// This thread follows the job from now on. It is woken when the first process ends.
+    /// Registers the calling thread as the job's monitor. It is unparked when the first process exits.
     pub(super) fn follow(&self) {
         let _ = self.follower.set(std::thread::current());
     }
 
-    /// One of its processes has executed a program on a node.
+    /// Records that a process of the job has executed a program on a node.
     pub(super) fn executed(&self, pid: u32) {
         self.executes.fetch_or(pid != self.pid, Ordering::Relaxed);
     }
@@ -75,21 +75,21 @@ impl Job {
         self.executes.load(Ordering::Relaxed)
     }
 
-    /// One of its processes has used this, and is about to end.
+    /// Adds the CPU time of an exiting process to the job's total.
     pub(super) fn add_usage(&self, usage: &Usage) {
         let used = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
         let cpu = &mut lock(&self.left).cpu;
         *cpu = cpu.saturating_add(used);
     }
 
-    /// Round trips of processes that have ended, by cause, and their CPU time.
+    /// Returns the round trips, by cause, and the CPU time of the job's exited processes.
     pub(super) fn left(&self) -> ([Count; 4], Duration) {
         let left = lock(&self.left);
         (left.tally.by_cause(), left.cpu)
     }
 }
 
-/// A job that has ended.
+/// A finished job and its end time.
 #[derive(Debug)]
 struct Ended {
     job: Arc<Job>,
@@ -100,32 +100,33 @@ struct Ended {
 #[derive(Debug, Default)]
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
-/// Why a process and its job wait for home, as `afield explain` shows it.
+/// Round-trip statistics of a process and its job, as shown by `afield explain`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explained {
-    /// The process that was asked about.
+    /// Pid of the queried process.
     pub pid: u32,
-    /// Pid of its job's first process.
+    /// Pid of the job's first process.
     pub job: u32,
-    /// Arguments of the process, joined by spaces; of the job's first one if the process has ended.
+    /// Arguments of the process, joined by spaces, or those of the job's first process if it has exited.
     pub command: String,
     /// The node's name as the user gave it.
     pub node: String,
-    /// The node that its user has named, and what such a job has lost there by waiting for home, if it has begun at home for that reason.
+    /// Set if the job was started at home instead: the node that the user named, and the time an earlier run
+    /// lost there waiting for home.
     pub instead_of: Option<(String, Duration)>,
-    /// For how long the job has run, or ran, milliseconds.
+    /// Elapsed time of the job, in milliseconds.
     pub job_ms: u64,
     /// The job has ended.
     pub ended: bool,
-    /// Processes that the job has had so far.
+    /// Number of processes in the job so far, including exited ones.
     pub processes: u32,
-    /// A round trip on the link, smoothed, where it is measured.
+    /// Smoothed round-trip time of the link, if measured.
     pub round_trip: Option<Duration>,
-    /// How often the process was moved, and the last times, first to last.
+    /// The process's total number of migrations and the most recent ones, oldest first.
     pub moves: (u32, Vec<Moved>),
     /// The process's own round trips; `None` if it has ended.
     pub own: Option<Vec<Line>>,
-    /// Those of the whole job, processes that have ended included.
+    /// Round trips of the whole job, including exited processes.
     pub all: Vec<Line>,
 }
 
@@ -143,7 +144,7 @@ impl EndedJobs {
             if entry.pid == job.pid {
                 left.command.clone_from(&status.command);
                 left.moves = moves;
-                // The next such job may begin at once.
+                // Wake the monitor now, since the next run of this job may start immediately.
                 if let Some(follower) = job.follower.get() {
                     follower.unpark();
                 }
@@ -151,7 +152,7 @@ impl EndedJobs {
         }
         if others.all(|other| other != job.pid) {
             let mut ended = lock(&self.0);
-            // One that tries again has the pid of its first try.
+            // A retried job has the same pid as its first attempt.
             ended.retain(|other| other.job.pid != job.pid);
             if ended.len() >= ENDED_JOBS_MAX {
                 ended.pop_front();
@@ -172,7 +173,8 @@ impl EndedJobs {
 }
 
 impl Session {
-    /// What a process and its job have waited for; `None` if it is not of this session.
+    /// Returns the round-trip statistics of a process and its job, or `None` if it does not belong to this
+    /// session.
     pub(super) fn explain(&self, pid: u32) -> Option<Explained> {
         let link = self.writer.status();
         // No deputy is removed while the table is locked, so each is counted exactly once.

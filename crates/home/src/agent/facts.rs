@@ -1,8 +1,9 @@
-//! What a node keeps of home's answers about processes and the machine, and whether it still holds.
+//! Invalidates a node's cached results of `getppid`, `prlimit` and `uname`.
 //!
-//! A guest's parent may end, somebody may set a limit for it (`prlimit --pid`) or rename the machine. The link asks here before each frame, so
-//! the node hears of it before any guest can learn of it otherwise. What cannot be watched is said to have changed at once, ahead of the
-//! answer, which the node then does not keep.
+//! A guest's parent may exit, and another process may change its limits (`prlimit --pid`) or the host name.
+//! The link checks for such changes before each frame, so the node is notified before any guest could learn
+//! of them in another way. A value that cannot be watched is invalidated immediately, before the reply, so
+//! the node does not cache it.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,13 +21,13 @@ use super::lock;
 use crate::proc;
 use crate::sys::process::read_limit;
 
-/// Most parents, and most limits, that are watched: looking at one takes a fraction of a microsecond.
+/// Maximum number of watched parents, and of watched limits. Checking one takes a fraction of a microsecond.
 const WATCHED_MAX: usize = 64;
 
-/// Files that are ready (`POLLPRI`) after somebody has set a name, in whatever namespace.
+/// Files that report `POLLPRI` after the host or domain name is set in any namespace.
 const NAMES: [&str; 2] = ["/proc/sys/kernel/hostname", "/proc/sys/kernel/domainname"];
 
-/// Those of a session.
+/// Watches the parent pids, resource limits and host names that a session's node has cached.
 #[derive(Debug, Default)]
 pub struct Facts {
     any: AtomicBool,
@@ -35,18 +36,18 @@ pub struct Facts {
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// Something was asked that cannot be watched.
+    /// A guest has queried a value that cannot be watched.
     doubtful: bool,
-    /// With what is in them, for processes that have this one's names.
+    /// The host and domain name files with their contents, for processes in the agent's UTS namespace.
     names: Vec<(File, String)>,
-    /// Processes that are guests' parents.
+    /// Pidfds of the guests' parents, by pid.
     parents: HashMap<u32, OwnedFd>,
-    /// Soft and hard limit of a process, by `RLIMIT_*`.
+    /// Soft and hard limits, by pid and `RLIMIT_*`.
     limits: HashMap<(u32, u32), (u64, u64)>,
 }
 
 impl Facts {
-    /// A guest's call is about to be executed by its deputy.
+    /// Starts watching the value that a system call queries. Called before the deputy executes the call.
     pub fn asked(&self, pid: u32, number: u32, arguments: [u64; 6]) {
         let watch = match number {
             nr::UNAME => Watched::names,
@@ -61,7 +62,7 @@ impl Facts {
         self.any.store(true, Ordering::Release);
     }
 
-    /// A guest's deputy has forked; the node is about to hear of it.
+    /// Extends a parent's watched limits to its new child. Called before the node is notified of the fork.
     pub fn forked(&self, parent: u32, child: u32) {
         if !self.any.load(Ordering::Acquire) {
             return;
@@ -75,13 +76,13 @@ impl Facts {
         watched.doubtful |= watched.limits.len() > WATCHED_MAX;
     }
 
-    /// Says so if something has changed.
+    /// Appends an invalidation to `changes` if a watched value has changed.
     pub fn piggyback(&self, changes: &mut Vec<u8>) {
         if !self.any.load(Ordering::Acquire) {
             return;
         }
         let mut watched = lock(&self.watched);
-        // If there is no room, the next frame has some.
+        // If the invalidation does not fit, it is sent with the next frame.
         if watched.has_changed() && invalidation::append_facts(changes).is_ok() {
             *watched = Watched::default();
             self.any.store(false, Ordering::Release);
@@ -94,7 +95,7 @@ impl Watched {
         let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/uts")).ok();
         (namespace(&pid.to_string())? == namespace("self")?).then_some(())?;
         if self.names.is_empty() {
-            // Opened before it is read, so that no change is missed.
+            // Open before reading, so that no change is missed.
             let open = |path| File::open(path).and_then(|file| Ok((read(&file)?, file)));
             let names = NAMES
                 .iter()
@@ -108,7 +109,7 @@ impl Watched {
         let parent = parent_of(pid)?;
         if !self.parents.contains_key(&parent) {
             let process = pidfd_open(Pid::from_raw(parent as i32)?, PidfdFlags::empty()).ok()?;
-            // It may have ended, and another one have its pid.
+            // Check again: the parent may have exited and its pid been reused.
             (parent_of(pid)? == parent && self.parents.len() < WATCHED_MAX).then_some(())?;
             self.parents.insert(parent, process);
         }
@@ -156,14 +157,14 @@ impl Watched {
     }
 }
 
-/// What is in a file of a line.
+/// Reads the contents of a one-line file.
 fn read(file: &File) -> std::io::Result<String> {
     let mut text = [0; 256];
     let length = file.read_at(&mut text, 0)?;
     Ok(String::from_utf8_lossy(&text[..length]).into_owned())
 }
 
-/// A process's parent, if this process's pid namespace has it.
+/// Returns a process's parent, if it is visible in the agent's pid namespace.
 fn parent_of(pid: u32) -> Option<u32> {
     let parent = proc::stat_field(pid, 4)?.parse().ok()?;
     (parent != 0).then_some(parent)
@@ -181,7 +182,7 @@ mod tests {
         invalidation::decode(&changes).unwrap().facts
     }
 
-    /// A process that waits for its input to end.
+    /// Spawns a process that runs until its stdin is closed.
     fn waiting() -> Child {
         let mut command = Command::new("cat");
         command.stdin(Stdio::piped()).stdout(Stdio::null());

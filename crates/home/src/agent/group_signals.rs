@@ -1,7 +1,8 @@
-//! Signals that home's kernel has for a whole group of processes, as for a terminal's key.
+//! Forwards signals that home's kernel sends to a whole process group, such as those from a terminal.
 //!
-//! It makes them pending for all before any runs. Deputies tell of theirs one after the other, as they come to run; meanwhile a guest of the group might see
-//! another one's end (of a pipe between them) before its own signal. So with the first of them all others are passed on for which the same is pending.
+//! The kernel makes the signal pending for all members before any of them runs, but deputies report it one by
+//! one as they are scheduled. A guest could then see another's exit (through a pipe between them) before its
+//! own signal. On the first report, the signal is therefore forwarded to all members for which it is pending.
 
 use std::sync::Arc;
 
@@ -11,14 +12,14 @@ use super::deputies::DeputyEntry;
 use super::lock;
 use super::session::{Session, SessionError};
 
-/// `SI_KERNEL`.
+/// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
 const BY_THE_KERNEL: i32 = 0x80;
 
-/// Those that end most programs, and that nothing takes back.
+/// Terminal signals that kill most programs and that no later signal cancels.
 const FATAL: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP];
 
 impl Session {
-    /// A deputy has got a signal.
+    /// Forwards a signal received by a deputy to its guest.
     pub(super) fn pass_signal(&self, deputy: &Arc<DeputyEntry>, info: Vec<u8>) -> Result<(), SessionError> {
         let word = |at: usize| {
             let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
@@ -31,7 +32,7 @@ impl Session {
         if !FATAL.contains(&signal) {
             return Ok(self.node.signal(deputy.pid, info)?);
         }
-        // Of several that are pending the kernel keeps one as well.
+        // Already forwarded. The kernel also merges multiple pending instances of a signal.
         if lock(&deputy.status).foretold.remove(&signal) {
             return Ok(());
         }
@@ -39,7 +40,7 @@ impl Session {
             for other in self.with_the_same_pending(deputy, signal) {
                 let is_told = {
                     let mut status = lock(&other.status);
-                    // Of one that is being moved it is kept when its deputy says it.
+                    // For a migrating guest, the signal is buffered when its deputy reports it.
                     status.news.is_none() && status.foretold.insert(signal)
                 };
                 if is_told {
@@ -67,12 +68,12 @@ fn group_of(pid: u32) -> Option<Pid> {
     rustix::process::getpgid(Some(pid)).ok()
 }
 
-/// Whether a signal waits for a process, which is not stopped.
+/// Returns whether `signal` is pending for a process that is not stopped.
 fn is_pending(pid: u32, signal: i32) -> bool {
     pending(pid).is_some_and(|signals| signals >> (signal - 1) & 1 != 0)
 }
 
-/// Signals that wait for a process, or its main thread; `None` if it is stopped or gone.
+/// Returns the mask of signals pending for a process or its main thread, or `None` if it is stopped or gone.
 pub(super) fn pending(pid: u32) -> Option<u64> {
     let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
     let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));

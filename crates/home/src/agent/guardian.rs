@@ -1,8 +1,10 @@
-//! Guardians: supervisors of jobs that have come home because they only waited on their nodes. A guardian sends programs that compute back to the node.
+//! Supervisors for jobs that migrated home because they mostly waited on their node. Such a supervisor sends
+//! CPU-bound programs back to the node.
 //!
-//! Each process that comes home gets the system-call filter of a spread job before its first instruction there, and its descendants inherit it. The guardian listens to the filters
-//! ([`returned`]). It is a process of its own, since the agent may end before the job does. Where only ancestors may trace a process ([`Scope`]), the agent starts no guardian: the job has begun
-//! below one ([`spread::supervise`](crate::spread::supervise)).
+//! Each returning process gets the seccomp filter of a `--spread` job before its first instruction at home,
+//! and its descendants inherit it. The supervisor listens on these filters ([`returned`]). It is a separate
+//! process because the job may outlive the agent. Where only ancestors may trace a process ([`Scope`]), the
+//! agent starts none, since the job was started under one ([`spread::supervise`](crate::spread::supervise)).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -28,33 +30,34 @@ use crate::spread::returned::{self, Instruction, ParentSupervisor, Returned};
 use crate::spread::{FILTER_FLAGS, filter_bytes, random};
 use crate::sys::daemon;
 
-/// Between two looks at the round trip of a new session.
+/// Polling interval while waiting for a new session's first round-trip time.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// The agent's connection to a guardian.
+/// The agent's connection to the supervisor of a job that migrates home.
 #[derive(Debug)]
 pub(super) struct Guardian {
-    /// Its pid.
+    /// The supervisor's pid.
     pid: u32,
     channel: UnixStream,
-    /// The argument that lets a call pass the filters.
+    /// The magic argument that exempts a system call from the seccomp filters.
     pass: u64,
 }
 
 impl Agent {
-    /// Whether a job that is to begin on this node could come home only below a supervisor, and may have to.
+    /// Returns whether a job must start under a supervisor: it may need to migrate home from this node, and
+    /// only an ancestor could trace it then.
     pub(super) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay
             && request.parent.is_none()
-            // Its children would be another process's.
+            // Existing children would end up belonging to a different process than the job.
             && request.spawn.childless
             && Scope::here() == Scope::Descendants
             && self.supervisor_above(pid).is_none()
             && is_far(session)
     }
 
-    /// Starts a guardian for a job that was to compute at this place, with the job's environment.
+    /// Starts a supervisor, with the job's environment, for a job that returns home from `place`.
     pub(super) fn start_guardian(
         &self,
         (place, name): (&Place, &str),
@@ -96,7 +99,7 @@ impl Agent {
         daemon::outlive_starter(&mut command);
         let mut child = command.spawn()?;
         let pid = child.id();
-        // Without the thread it is a zombie when it has ended, until the agent ends.
+        // Without this thread, the exited supervisor remains a zombie until the agent exits.
         let _ = std::thread::Builder::new()
             .stack_size(listener::STACK_BYTES)
             .spawn(move || child.wait());
@@ -108,7 +111,8 @@ impl Agent {
     }
 }
 
-/// Whether a node is so far away that jobs may come home by themselves. The round trip of a new session is not known yet: a near node answers within this wait.
+/// Returns whether a node's latency is high enough for jobs to migrate home automatically. For a new session,
+/// waits as long as a nearby node would take to yield a measurement.
 fn is_far(session: &Session) -> bool {
     let deadline = Instant::now() + Homeward::ROUND_TRIP_MIN;
     loop {
@@ -122,7 +126,7 @@ fn is_far(session: &Session) -> bool {
 }
 
 impl Guardian {
-    /// The guardian that is the parent of a job's first process, at the other end of this channel.
+    /// Wraps the channel to a supervisor that is the parent of the job's first process.
     pub(super) fn of_parent(parent: ParentSupervisor, channel: OwnedFd) -> Self {
         Self {
             pid: parent.pid,
@@ -131,7 +135,8 @@ impl Guardian {
         }
     }
 
-    /// Has it supervise a process that is being made at home. If that fails, the process's programs stay at home.
+    /// Places a process being restored at home under this supervisor. On failure, the programs it executes
+    /// stay at home.
     pub(super) fn take(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {
@@ -158,9 +163,10 @@ impl Guardian {
         }
     }
 
-    /// Has the process install the filter; gives its listener. `None`: it has one already.
+    /// Installs the seccomp filter in the process and returns the listener, or `None` if the process already
+    /// has one.
     fn install_filter(&self, pid: u32, restore: &mut Restore) -> io::Result<Option<OwnedFd>> {
-        // Below a filter without a listener the process could execute nothing.
+        // Under a filter without a listener, every `execve` would fail.
         if listener::has_gone(&self.channel) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
@@ -178,7 +184,7 @@ impl Guardian {
         };
         let filter = [libc::SECCOMP_SET_MODE_FILTER.into(), FILTER_FLAGS, scratch];
         let installed = match call(libc::SYS_seccomp, filter) {
-            // Set-user-id programs do not have their owner's rights on nodes either.
+            // `no_new_privs` is acceptable: setuid programs gain no privileges on nodes either.
             Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
                 call(libc::SYS_prctl, [libc::PR_SET_NO_NEW_PRIVS as u64, 1, 0])?;
                 call(libc::SYS_seccomp, filter)

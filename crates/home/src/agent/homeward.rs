@@ -21,27 +21,27 @@ use super::session::{Outstanding, Session, SessionError};
 use super::{Agent, debugging, listener, lock};
 use crate::sys::process::limit_of;
 
-/// No smaller dump is written.
+/// Minimum `RLIMIT_CORE` at which the kernel writes a core file.
 const PAGE_BYTES: u64 = 4096;
 
-/// `CAP_SYS_NICE`
+/// Capability mask for `CAP_SYS_NICE`.
 const SCHEDULES: u64 = 1 << 23;
 
-/// Calls that lock memory, beyond the limit for that.
+/// System calls that are forwarded when they would lock more memory than the limit allows.
 const LOCKING: [u32; 4] = [nr::MLOCK, nr::MLOCK2, nr::MLOCKALL, nr::MMAP];
 
-/// `CAP_IPC_LOCK`
+/// Capability mask for `CAP_IPC_LOCK`.
 const LOCKS: u64 = 1 << 14;
 
-/// `CAP_SYS_ADMIN`
+/// Capability mask for `CAP_SYS_ADMIN`.
 const ADMINISTERS: u64 = 1 << 21;
 
-/// The errno with which a call fails on a node, if it is one for which a guest comes home.
+/// If a system call requires migrating the guest home, returns the errno with which it fails on a node.
 pub(super) fn refusal(header: &CallHeader) -> Option<i32> {
     let arguments = header.arguments.map(|argument| argument.get());
     match syscalls::row(header.number.get())?.class(&arguments) {
         Class::Never(errno) if syscalls::is_for_home(header.number.get()) => Some(errno),
-        // The node does itself what it can.
+        // The node forwards these calls only when it cannot handle them itself.
         _ if header.number.get() == nr::PTRACE => Some(libc::EPERM),
         _ if header.number.get() == nr::TEE => Some(libc::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(libc::EBADF),
@@ -50,12 +50,12 @@ pub(super) fn refusal(header: &CallHeader) -> Option<i32> {
     }
 }
 
-/// The other process of a `ptrace` call.
+/// The other process involved in a `ptrace` call.
 #[derive(Debug, Clone, Copy)]
 enum Other {
-    /// The process that is to trace the caller, and which of its threads if not the first.
+    /// The process that will trace the caller, and the tracing thread unless it is the main thread.
     Tracer(u32, Option<u32>),
-    /// The process that the caller is to trace.
+    /// The process that the caller wants to trace.
     Traced(u32),
 }
 
@@ -78,17 +78,17 @@ impl Other {
     }
 }
 
-/// Whether home's kernel dumps the memory of a process with this limit (`RLIMIT_CORE`) when it crashes.
+/// Returns whether home's kernel dumps core for a process with this `RLIMIT_CORE`.
 fn is_dumped(limit: u64) -> bool {
     let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap_or_default();
     match pattern.starts_with('|') {
-        // By that a process of the program that gets dumps is known.
+        // The kernel uses a limit of 1 to recognize the core dump handler itself.
         true => limit != 1,
         false => limit >= PAGE_BYTES,
     }
 }
 
-/// Whether home's kernel would do more than refuse it.
+/// Returns whether the process has the privileges for the system call to succeed at home.
 fn is_worth_it(pid: u32, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     match header.number.get() {
@@ -100,7 +100,7 @@ fn is_worth_it(pid: u32, header: &CallHeader) -> bool {
     }
 }
 
-/// Has a thread of a debugger trace the program that it has started. If that fails, the program ends.
+/// Makes a debugger's thread attach to the program it started. Kills the program on failure.
 fn have_traced(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
     let (Some(tracer), Some(traced)) = (tracer, traced) else {
         return;
@@ -111,7 +111,7 @@ fn have_traced(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
 }
 
 impl Session {
-    /// A guest makes a call that fails with `errno` unless it is made at home.
+    /// Handles a system call that only works at home: migrates the guest, or fails the call with `errno`.
     pub(super) fn call_home(
         self: &Arc<Self>,
         deputy: &Arc<DeputyEntry>,
@@ -121,13 +121,13 @@ impl Session {
     ) -> Result<(), SessionError> {
         let number = header.number.get();
         let agent = self.agent.get().and_then(Weak::upgrade);
-        // Of a guest there is nothing to count at home but its deputy.
+        // At home, performance counters for another guest would only measure its deputy.
         let counts_guest =
             number == nr::PERF_EVENT_OPEN && self.deputy(header.arguments[1].get() as u32).is_some();
         let is_worth_it = is_worth_it(deputy.pid, header);
         let may_come = !counts_guest && !lock(&deputy.status).stays && is_worth_it;
         let Some(agent) = agent.filter(|_| may_come) else {
-            // Memory that the guest may not lock at home either: the errno of the node's kernel.
+            // If the guest may not lock the memory at home either, use the errno of the node's kernel.
             let errno = match is_worth_it || !LOCKING.contains(&number) {
                 true => errno,
                 false => libc::ENOMEM,
@@ -184,7 +184,7 @@ impl Session {
                     );
                     brought.map(drop).map_err(|why| {
                         tracing::info!(pid, "it cannot trace process {}: {why}", guest.pid);
-                        // If the link is gone, so is who would hear of it.
+                        // An error means that the link is gone, and the job with it.
                         let _ = self.unsupported(pid, number, errno);
                         FailedCall { call: number, errno }
                     })
@@ -221,7 +221,8 @@ impl Session {
         }
     }
 
-    /// Fails the call of a guest that does not come home for it. The user is told, unless the node can still lock the memory.
+    /// Fails a home-only system call of a guest that is not migrating. Notifies the user, except for memory
+    /// locking, which the node may still perform.
     fn refuse(&self, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
         if !LOCKING.contains(&number) {
             self.unsupported(pid, number, errno)?;
@@ -229,7 +230,8 @@ impl Session {
         self.fail_call(id, errno)
     }
 
-    /// A guest is about to die of a signal by which up to `core` bytes of its memory are dumped.
+    /// Handles a guest that is about to dump core, migrating it home if possible. `core` is its dump size
+    /// limit in bytes.
     pub(super) fn crashes(self: &Arc<Self>, pid: u32, core: u64) -> Result<(), SessionError> {
         let agent = self.agent.get().and_then(Weak::upgrade);
         let guest = self.deputy(pid).filter(|guest| !lock(&guest.status).stays);
@@ -248,7 +250,8 @@ impl Session {
             ) {
                 tracing::info!(pid, "its memory is dumped on its node: {why}");
                 lock(&guest.status).crashes = false;
-                // It may have been moved to another node meanwhile. If a link is gone, so are its guests.
+                // The guest may have migrated to another node meanwhile. If a link is gone, so are its
+                // guests.
                 for session in agent.sessions() {
                     if session.deputy(pid).is_some() {
                         let _ = session.node.dies(pid);

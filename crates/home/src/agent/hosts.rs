@@ -1,7 +1,8 @@
-//! Addresses of hosts that have a name.
+//! Host name resolution.
 //!
-//! This program is linked statically. The C library's own look-up loads the modules that `/etc/nsswitch.conf` names, which need the system's C library;
-//! where that is another version the process crashes. So a program of the system is asked (`getent`).
+//! This program is statically linked. The libc resolver loads the modules named in `/etc/nsswitch.conf`,
+//! which need the system's libc and crash the process if its version differs. Names are therefore resolved by
+//! running the system's `getent`.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,16 +12,16 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Longest wait for the answer; name servers that do not answer are given up after this as a rule.
+/// Timeout for a name lookup. Resolvers normally give up on unresponsive name servers by then.
 const LOOK_UP_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Most that is read of an answer.
+/// Maximum number of bytes read from `getent`.
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
 
-/// The addresses of `HOST:PORT`, in the order in which they are to be tried.
+/// Resolves `HOST:PORT` to addresses, in the order in which to try them.
 ///
 /// # Errors
-/// In words for the user; it is not an address, or the name has none.
+/// Fails with a user-readable message if `text` is malformed or the name does not resolve.
 pub fn addresses(text: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = text
         .rsplit_once(':')
@@ -35,7 +36,7 @@ pub fn addresses(text: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
-    // An option to the program that is asked.
+    // `getent` would parse this as an option.
     if host.starts_with('-') {
         return Err(io::Error::other("not a host name"));
     }
@@ -78,7 +79,7 @@ fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// Whether there is something to read, or the end, in time. All of an answer is written at once.
+/// Waits up to `time_max` for data or EOF. One wait suffices because `getent` writes all its output at once.
 fn is_ready(file: std::os::fd::BorrowedFd<'_>, time_max: Duration) -> bool {
     let deadline = Instant::now() + time_max;
     loop {
@@ -94,7 +95,8 @@ fn is_ready(file: std::os::fd::BorrowedFd<'_>, time_max: Duration) -> bool {
     }
 }
 
-/// Lines of an address, a kind of socket and a name; each address comes once for each kind.
+/// Parses `getent ahosts` output: lines of address, socket type and name, with each address listed once per
+/// type.
 fn parse(answer: &str) -> Vec<IpAddr> {
     let address = |line: &str| {
         let mut words = line.split_whitespace();

@@ -1,9 +1,10 @@
-//! Which home this is, and in which incarnation.
+//! The identity and epoch of this home.
 //!
-//! Every agent is an incarnation of its home, with an epoch that is higher than that of all before it. A node that hears of a new one
-//! ends what the old ones have left. A home is an agent's directory on a machine for as long as that runs: the next agent after a start of the machine is
-//! another home, whose predecessor's guests end with their link. So nothing has to be on the disk before anybody hears of it: a crash of the machine cannot
-//! bring an old epoch back.
+//! Each agent is an incarnation of its home, with a higher epoch than all its predecessors. A node that sees
+//! a new epoch terminates whatever older ones left behind. A home is identified by an agent's runtime
+//! directory during one boot. After a reboot the next agent is a different home, and the old guests end with
+//! their link. The epoch therefore need not be synced to disk before use: a machine crash cannot revive an
+//! old one.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -11,45 +12,46 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// A home's incarnation.
+/// Identifies one run of a home's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Which home: a random number.
+    /// Random identifier of the home.
     pub home: u64,
-    /// Which incarnation of it.
+    /// Counter that increases with each new agent of the home.
     pub epoch: u64,
 }
 
-/// The file's name in the agent's directory.
+/// Name of the epoch file in the agent's runtime directory.
 const FILE: &str = "incarnation";
 
-/// Another text each time the machine has been started.
+/// Path of the kernel's boot id, which changes on every boot.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
-/// This process's.
+/// The home identifier and epoch of this process.
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {
-    /// This process is an incarnation of the home that keeps its state in `directory`.
+    /// Assigns this process the next epoch of the home whose state is in `directory`.
     pub fn become_next(directory: &Path) -> io::Result<()> {
         let next = Self::begin(directory)?;
-        // A process is only one.
+        // A process keeps its first incarnation.
         let _ = OURS.set(next);
         tracing::info!(home = next.home, epoch = next.epoch, "incarnation");
         Ok(())
     }
 
-    /// What this process is; home 0 if it is none.
+    /// Returns this process's home identifier and epoch, or zeros if none was assigned.
     pub fn ours() -> Self {
         OURS.get().copied().unwrap_or(Self { home: 0, epoch: 0 })
     }
 
-    /// The next incarnation of the home that keeps its state in `directory`. Only one process at a time may do this.
+    /// Allocates the next epoch of the home whose state is in `directory`. Only one process at a time may
+    /// call this.
     fn begin(directory: &Path) -> io::Result<Self> {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }
 
-    /// The same while the machine runs for the time of this name.
+    /// Allocates the next epoch for the boot id `boot`.
     fn begin_in(directory: &Path, boot: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let last = fs::read_to_string(&path).ok();
@@ -58,7 +60,7 @@ impl Incarnation {
                 epoch: last.epoch + 1,
                 ..last
             },
-            // There was none, or it cannot be read: nobody knows what has been, so this is a home of its own.
+            // Without a usable record the previous epochs are unknown, so start a new home.
             _ => Self {
                 home: random()?,
                 epoch: 1,
@@ -107,7 +109,7 @@ mod tests {
             let next = Incarnation::begin(&directory).unwrap();
             assert_eq!((next.home, next.epoch), (first.home, epoch));
         }
-        // A crash between the two steps leaves the old file.
+        // A crash between writing and renaming leaves the old file in place.
         fs::write(directory.join("incarnation.part"), "0 0").unwrap();
         assert_eq!(Incarnation::begin(&directory).unwrap().epoch, 5);
         for damage in [
@@ -124,7 +126,7 @@ mod tests {
             assert_eq!(other.epoch, 1, "{damage}");
             assert_ne!(other.home, first.home);
         }
-        // What the disk had of it is perhaps older than what nodes have heard.
+        // After a reboot, the epoch on disk may be older than one that nodes have seen.
         let last = Incarnation::begin_in(&directory, "boot").unwrap();
         assert_eq!(last.epoch, 2);
         let next = Incarnation::begin_in(&directory, "next boot").unwrap();

@@ -1,4 +1,4 @@
-//! Several nodes that one command gives: which of them a job gets, and when they go.
+//! Pools of nodes launched by one configured command: assigns jobs to instances and shuts down idle ones.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -9,19 +9,19 @@ use super::{Slots, lock};
 use crate::messages::RunRequest;
 use crate::place::{Place, Shell};
 
-/// Longest time between two looks at a node that may become idle.
+/// Maximum interval between checks of whether a node has become idle.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// What is known of nodes that commands give.
+/// Usage of the nodes that are launched by commands.
 #[derive(Debug, Default)]
 pub struct Instances {
-    /// Those that hold a node: jobs that are being started, and those that are spread.
+    /// Number of reservations per node, held by starting jobs and by `--spread` jobs.
     starting: Mutex<HashMap<Shell, usize>>,
-    /// Since when nodes have had no job.
+    /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
 }
 
-/// A job that is being started on a node, or one that may need it at any time.
+/// Keeps a node reserved for a job that is starting on it or may need it at any time.
 #[derive(Debug)]
 pub struct Starting<'a> {
     instances: &'a Instances,
@@ -41,7 +41,7 @@ impl Drop for Starting<'_> {
 }
 
 impl Instances {
-    /// Gives a job that may go to any of a command's nodes the one with the fewest processes.
+    /// Assigns a job to the instance of a command-launched node with the fewest processes, and reserves it.
     pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Starting<'_>> {
         let Place::Shell(shell) = &mut request.place else {
             return None;
@@ -62,7 +62,7 @@ impl Instances {
         self.hold(&request.place)
     }
 
-    /// Keeps a node that a command gives from becoming idle.
+    /// Reserves a command-launched node, so that it does not count as idle.
     pub fn hold(&self, place: &Place) -> Option<Starting<'_>> {
         let Place::Shell(shell) = place else {
             return None;
@@ -74,7 +74,8 @@ impl Instances {
         })
     }
 
-    /// Ends the sessions of nodes that have been idle for as long as they may. When to look again, if there are such nodes.
+    /// Ends the sessions of nodes that have reached their idle timeout. Returns the time until the next
+    /// check, if any such nodes remain.
     pub fn end_idle(&self, slots: &Slots) -> Option<Duration> {
         let (starting, mut idle) = (lock(&self.starting), lock(&self.idle));
         let now = Instant::now();
@@ -100,12 +101,12 @@ impl Instances {
     }
 }
 
-/// How many processes each node has that a command has given, and that is still there.
+/// Returns the process count of each live command-launched node.
 fn processes(slots: &Slots) -> HashMap<Shell, usize> {
     let mut counts = HashMap::new();
     for ((place, _), slot) in &*lock(slots) {
         let Place::Shell(shell) = place else { continue };
-        // One that is being made has a job that is being started.
+        // A session still being set up is covered by its job's reservation.
         if let Ok(slot) = slot.try_lock()
             && let Some(session) = &*slot
             && !session.is_over()

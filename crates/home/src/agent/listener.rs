@@ -1,4 +1,4 @@
-//! Clients of the agent: each connection is served by a thread until its request is answered or handed on.
+//! Serves the agent's clients. Each connection has a thread until its request is answered or handed off.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -24,28 +24,29 @@ use crate::channel::{self, ChannelError, Incoming};
 use crate::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
 use crate::place::Place;
 
-/// Longest wait for a client's next words.
+/// Read timeout for a client's next message.
 const CLIENT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Clients served at a time; more wait to be accepted.
+/// Maximum number of clients served concurrently. Others wait to be accepted.
 const CLIENTS_MAX: usize = 256;
 
-/// Longest wait for processes that are about to end.
+/// Maximum time that a stop request waits for exiting processes.
 const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Longest wait until what an ended program held is seen to be free.
+/// Maximum time that a stop request waits for an exited program's locks, services and messages to be
+/// released.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Most calls that are measured at once, so that the answer is one frame.
+/// Maximum number of calls per measurement, so that the results fit in one frame.
 const MEASURED_MAX: u32 = 30_000;
 
-/// Longest time for which nodes are waited for that are asked how they are.
+/// Maximum time to wait for nodes to answer a status query.
 const NODES_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Stack of a client's thread.
+/// Stack size of a client's thread.
 pub(super) const STACK_BYTES: usize = 256 << 10;
 
-/// Whether a client has closed its connection.
+/// Returns whether a client has closed its connection.
 pub(super) fn has_gone(socket: &UnixStream) -> bool {
     let mut polls = [PollFd::new(socket, PollFlags::RDHUP)];
     let now = Timespec {
@@ -56,7 +57,7 @@ pub(super) fn has_gone(socket: &UnixStream) -> bool {
 }
 
 impl Agent {
-    /// Accepts clients for as long as the program runs.
+    /// Accepts clients until the process exits.
     pub(super) fn accept(self: &Arc<Self>, listener: &std::os::unix::net::UnixListener) {
         loop {
             let Ok((socket, _)) = listener.accept() else {
@@ -92,7 +93,7 @@ impl Agent {
         let greeting: Greeting = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
         channel::send_control(socket.as_fd(), 0, &Greeting::ours(), None)?;
         if !greeting.fits() {
-            // One that ends an agent of another version must be understood.
+            // `Stop` must work across versions.
             let frame = incoming.wait_frame(socket.as_fd())?;
             if let Ok(Request::Stop { force }) = wire::decode(&frame.payload) {
                 self.answer_stop(socket, force)?;
@@ -128,7 +129,7 @@ impl Agent {
             }
             Request::Explain { pid } => {
                 let pid = self.meant(pid);
-                // A process may have been on several nodes: where it is counts, or where it was last.
+                // A process may have run on several nodes. Use its current or most recent one.
                 let of_session = || {
                     let sessions = self.sessions();
                     let known = sessions.iter().filter_map(|session| session.explain(pid));
@@ -209,7 +210,8 @@ impl Agent {
         }
     }
 
-    /// Waits for a node that a command starts, for as long as the client that wants to move `pid` there does.
+    /// Waits until a command-launched node is up, or the client that wants to migrate `pid` there
+    /// disconnects.
     fn await_allocation(
         self: &Arc<Self>,
         pid: u32,
@@ -217,7 +219,7 @@ impl Agent {
         environment: &[Vec<u8>],
         socket: &UnixStream,
     ) -> Result<(), String> {
-        // The move reports a wrong pid at once.
+        // Do not wait if the pid is invalid, so that the migration reports it immediately.
         if matches!(place, Place::Shell(_)) && crate::proc::stat_field(pid, 3).is_some() {
             let session = self.session(place, 0, name, environment, Client::of_move(socket.as_fd()));
             session.map_err(|error| error.to_string())?;
@@ -235,13 +237,14 @@ impl Agent {
             return channel::send_control(socket.as_fd(), 0, &Answer::Holds(held as u32), None);
         }
         channel::send_control(socket.as_fd(), 0, &Answer::Ending, None)?;
-        // The client sees the end of the connection when the program ends.
+        // Keep the connection open, so that the client sees EOF when the agent exits.
         lock(&self.state).farewells.push(socket);
         let _ = self.events.send(Event::Stop);
         Ok(())
     }
 
-    /// What programs have of locks, services and messages, but for those that have just ended.
+    /// Returns the number of locks, services and messages held, after a short wait for those of programs that
+    /// have just exited.
     fn await_holdings(&self) -> usize {
         let deadline = Instant::now() + HOLDINGS_TIME_MAX;
         loop {
@@ -253,7 +256,7 @@ impl Agent {
         }
     }
 
-    /// Waits for processes that are on their way out; how many there are otherwise.
+    /// Waits for exiting processes and returns the number of processes that remain.
     fn await_leaving(&self) -> u32 {
         let deadline = Instant::now() + LEAVING_TIME_MAX;
         loop {
@@ -302,7 +305,7 @@ impl Agent {
         let refuse = |why: String| {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::Refused(why), None);
         };
-        // The process of a guest has asked already, for the program that it computes for.
+        // A nested `afield run`: the caller is already a guest.
         let of_guest = |session: &Arc<Session>| {
             let deputy = session.deputy(pid);
             deputy.is_some_and(|deputy| lock(&deputy.status).started)
@@ -322,7 +325,7 @@ impl Agent {
             return;
         }
         lock(&self.state).starting += 1;
-        // The job counts there until it is seen among the session's processes.
+        // The reservation counts toward the node's load until the job appears among the session's processes.
         let _chosen = self.instances.choose(&mut request, &self.slots);
         let RunRequest {
             place, world, spawn, ..

@@ -1,4 +1,4 @@
-//! How nodes are: asked side by side, within a bounded time.
+//! Queries the state of nodes in parallel, with a time limit.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -14,28 +14,29 @@ use super::session::Session;
 use crate::place::Place;
 use crate::run::without_numbers;
 
-/// Nodes that are asked at a time.
+/// Maximum number of nodes queried concurrently.
 const AT_A_TIME: usize = 64;
 
-/// A node, as `afield nodes` shows it.
+/// The state of a node, as shown by `afield nodes`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeState {
     /// The node's name as the user gave it.
     pub node: String,
-    /// What it says, or why it cannot be used.
+    /// The node's load report, or the reason why the node is unusable.
     pub load: Result<Load, String>,
-    /// A round trip on the link.
+    /// Smoothed round-trip time of the link.
     pub round_trip: Option<Duration>,
-    /// Commands of this home that are there, without their arguments, and how many of each; the most frequent first.
+    /// Names of this home's programs running on the node, with their counts, most frequent first.
     pub commands: Vec<(String, u32)>,
-    /// What each of its guests has used.
+    /// Resource usage of each guest on the node.
     pub uses: Vec<GuestUse>,
     /// The node's kernel and CPU, if it can be reached.
     pub platform: Option<Platform>,
 }
 
 impl Agent {
-    /// Asks all of these nodes. Who has not answered within `time_max` is said to be unreachable; sessions are made with those that have none.
+    /// Queries the given nodes, opening sessions as needed. A node that does not reply within `time_max` is
+    /// reported as unreachable.
     pub(super) fn ask_nodes(
         self: &Arc<Self>,
         nodes: Vec<(Place, String)>,
@@ -61,7 +62,7 @@ impl Agent {
             let (agent, work, said) = (Arc::clone(self), Arc::clone(&work), said.clone());
             let ask = move || {
                 let (nodes, environment, next) = &*work;
-                // Nobody waits for those that come after the time.
+                // Results after the deadline would be discarded.
                 while Instant::now() < deadline
                     && let index = next.fetch_add(1, Ordering::Relaxed)
                     && let Some((place, name)) = nodes.get(index)
@@ -69,7 +70,7 @@ impl Agent {
                     let _ = said.send((index, agent.ask_node(place, name, environment)));
                 }
             };
-            // With fewer threads it takes longer.
+            // If spawning fails, the other threads do the work more slowly.
             let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(ask);
         }
         drop(said);
@@ -108,7 +109,7 @@ impl Agent {
     }
 }
 
-/// What runs there, by the names of programs.
+/// Counts a session's processes by program name.
 fn commands(session: &Session) -> Vec<(String, u32)> {
     let mut counts: Vec<(String, u32)> = Vec::new();
     for process in session.processes() {

@@ -1,4 +1,4 @@
-//! Where the time of a call to a node goes, stage by stage.
+//! Measures the latency of an RPC to a node, stage by stage.
 
 use std::time::Instant;
 
@@ -7,34 +7,35 @@ use serde::{Deserialize, Serialize};
 
 use super::session::{Session, SessionError};
 
-/// Calls before anything counts.
+/// Number of warm-up calls excluded from the results.
 const WARM_UP: u32 = 50;
 
-/// One call, in nanoseconds. What the node does is as its clock has it; what is left of the whole is halved between the two ways.
+/// Latency breakdown of one RPC, in nanoseconds. The node's stages are timed by its own clock; the remainder
+/// is split evenly between the two directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {
-    /// The caller's stub, up to the marshalled arguments.
+    /// Time in the caller's stub, until the arguments are marshalled.
     pub stub: u64,
-    /// Number and envelope.
+    /// Time to assign the call number and build the envelope.
     pub envelope: u64,
-    /// Encrypting the request.
+    /// Time to encrypt the request.
     pub encrypt: u64,
-    /// Giving it to the kernel.
+    /// Time to pass the request to the kernel.
     pub send: u64,
-    /// The node's part.
+    /// Time spent on the node.
     pub served: Served,
-    /// Decrypting the reply.
+    /// Time to decrypt the reply.
     pub decrypt: u64,
-    /// Finding the caller.
+    /// Time to match the reply to its caller.
     pub dispatch: u64,
-    /// Waking it up, and unmarshalling the result.
+    /// Time to wake the caller and unmarshal the result.
     pub wake: u64,
-    /// All of it, with the two ways between the kernels.
+    /// Total time, including network transit in both directions.
     pub whole: u64,
 }
 
 impl Session {
-    /// Makes so many null calls, one after the other.
+    /// Times `calls` sequential null RPCs.
     pub(super) fn measure(&self, calls: u32) -> Result<Vec<Measured>, SessionError> {
         stages::want();
         let mut measured = Vec::with_capacity(calls as usize);

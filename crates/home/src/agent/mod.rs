@@ -1,7 +1,7 @@
 //! The agent: one daemon per user at home.
 //!
-//! The main thread starts embedded nodes (a node dies with the thread that started it, which therefore must not end), and
-//! decides when the agent ends. One thread accepts clients; each session has its own threads ([`session`]).
+//! The main thread decides when the agent exits. It also starts embedded nodes, because a node dies with the
+//! thread that started it. One thread accepts clients, and each session has its own threads ([`session`]).
 
 mod beginning;
 pub mod client;
@@ -83,137 +83,139 @@ use presence::Presence;
 use session::{Embedded, Session, SessionError};
 use vacate::KnownNodes;
 
-/// How the agent behaves.
+/// Configuration of the agent.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Where clients find it.
+    /// The runtime directory in which clients find the agent.
     pub runtime: RuntimeDir,
-    /// It ends by itself after so long without a job; zero: never.
+    /// Time without a job after which the agent exits; zero disables the timeout.
     pub idle: Duration,
-    /// Arguments with which this program is executed to be an embedded node. The number of the link's descriptor is
-    /// added: `["node", "--embedded-fd"]`.
+    /// Arguments that run this executable as an embedded node, such as `["node", "--embedded-fd"]`. The
+    /// link's descriptor number is appended.
     pub node_arguments: Vec<OsString>,
-    /// Threads per link that take requests.
+    /// Number of threads per link that handle requests.
     pub readers: usize,
-    /// The file with this home's key, which is made when it is first wanted.
+    /// Path of this home's key, which is generated on first use.
     pub key: PathBuf,
-    /// How long a session waits for a lost connection to be replaced.
+    /// How long a session waits for a reconnect after losing its connection.
     pub grace: Duration,
-    /// Nodes keep what they know of home's files until they are told that it has changed.
+    /// Whether nodes cache home's files until home invalidates them.
     pub caches: bool,
-    /// What nodes on other machines are told before they ask.
+    /// Prefetch policy for nodes on other machines.
     pub generosity: Generosity,
-    /// The file in which is kept what programs ask of files, so that nodes can be told before.
+    /// Path of the file that records programs' file accesses, for prefetching.
     pub asked: PathBuf,
-    /// The directory for what must outlast a start of the machine.
+    /// Directory for state that must survive a reboot.
     pub state: PathBuf,
-    /// Where guests can go whose node ends.
+    /// Nodes to which guests can migrate when their node shuts down.
     pub nodes: KnownNodes,
-    /// The file in which it is kept what programs use.
+    /// Path of the file that records programs' resource usage.
     pub profiles: PathBuf,
-    /// Programs whose place the user has chosen.
+    /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
 }
 
-/// Most time for which an agent whose directory was removed cannot be reached: nothing tells it of that.
+/// Interval between checks for a removed runtime directory, for which the agent gets no notification.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Open files without which it could serve nobody.
+/// Minimum open file limit that the agent needs.
 const FILES_MIN: u64 = 256;
 
-/// Why the agent could not start or go on.
+/// An error that prevents the agent from starting or continuing.
 #[derive(Debug, Error)]
 pub enum AgentError {
-    /// Its directory cannot be used.
+    /// The runtime directory is unusable.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// Another one serves this user.
+    /// Another agent is already running for this user.
     #[error("an agent is already running in {0}")]
     Running(String),
-    /// It was started under a limit that is its own then, and cannot raise it.
+    /// The inherited open file limit is too low and cannot be raised.
     #[error(
         "an agent needs {FILES_MIN} open files, but the limit is {0}: start it under a higher limit (`ulimit -n`) first, with `afield run true`"
     )]
     Files(u64),
-    /// The kernel refused something.
+    /// A system call failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation or resource that failed.
         what: String,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// What the main thread is told.
+/// A message to the agent's main thread.
 enum Event {
-    /// Start an embedded node with this end of its link; its pid goes back.
+    /// Starts an embedded node with this end of its link, and replies with its pid.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
-    /// Start the command of a login; its pid goes back.
+    /// Starts a login command, and replies with its pid and connection.
     StartLogin(Box<Login>, Sender<io::Result<(u32, Copying)>>),
-    /// A session is over; the pid of its embedded node.
+    /// A session has ended. Carries the pid of its embedded node, if any.
     SessionOver(Option<u32>),
-    /// The command of a login is not needed any more.
+    /// Terminates the login command with this pid.
     EndLogin(u32),
-    /// End.
+    /// Shuts down the agent.
     Stop,
 }
 
-/// A place's session, or the making of it, which the lock is held for.
+/// Holds the session with one node. The lock is held while the session is being established.
 type Slot = Arc<Mutex<Option<Arc<Session>>>>;
 
-/// By place, and of several with one place by their number.
+/// Session slots, keyed by node and by index among that node's sessions.
 type Slots = Mutex<HashMap<(Place, u32), Slot>>;
 
-/// The whole.
+/// The agent's global state.
 struct Agent {
     options: Options,
     started_ms: u64,
-    /// By place, and of several with one place by their number.
+    /// All sessions, keyed by node and by index among that node's sessions.
     slots: Slots,
-    /// Nodes that a command gives.
+    /// Usage of the nodes that are launched by commands.
     instances: Instances,
     /// Clients that wait for a login.
     logins: Logins,
     events: Sender<Event>,
     state: Mutex<AgentState>,
-    /// What nodes keep, made for the first session; none if it cannot be.
+    /// Tracks the files that nodes cache. Created for the first session; `None` if caching is unavailable.
     coherence: OnceLock<Option<Arc<Coherence>>>,
     makings: Arc<Makings>,
-    /// What happens to processes.
+    /// Queue of process events for the event log.
     journal: Arc<Journal>,
-    /// What programs have of locks, mail and names.
+    /// Programs' current use of locks, mailboxes and names.
     holdings: Arc<Holdings>,
-    /// Jobs that wait for room.
+    /// Jobs queued until capacity is available.
     waiting: queue::Waiting,
-    /// How many questions of programs have been kept.
+    /// Number of additions to the file access history when it was last saved.
     kept_asked: Mutex<u64>,
-    /// Processes that have come home.
+    /// Processes that have migrated home.
     returned: returned::Returned,
-    /// Processes that are being moved.
+    /// Processes that are currently migrating.
     movers: migration::movers::Movers,
     faults: cpu::Faults,
 }
 
-/// What changes all the time.
+/// The agent's frequently changing state.
 #[derive(Default)]
 struct AgentState {
-    /// Clients being served.
+    /// Number of clients being served.
     clients: usize,
-    /// Jobs being started.
+    /// Number of jobs being started.
     starting: usize,
-    /// When there was a job last.
+    /// The last time the agent was in use, in milliseconds since the Unix epoch.
     used_ms: u64,
-    /// Supervisors of jobs that are spread, by pid.
+    /// Supervisors of `--spread` jobs, by pid.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// Processes that have come home, by pid and [start](crate::proc::start_of), with the pids of their supervisors, from which they do not descend.
+    /// Maps processes that have migrated home, by pid and [start time](crate::proc::start_of), to the pid of
+    /// their supervisor, which is not their ancestor.
     guarded: HashMap<(u32, u64), u32>,
-    /// Connections that are kept until the end, which is their answer.
+    /// Connections of stop requests, held open so that EOF signals the agent's exit.
     farewells: Vec<UnixStream>,
 }
 
-/// Serves until it is stopped or has been idle for long. The calling process should have one thread; standard
-/// descriptors may be anything. Returns when it ended in an orderly way: the socket is gone then.
+/// Runs the agent until it is stopped or reaches its idle timeout. The calling process should be
+/// single-threaded; its standard descriptors may be anything. Returns after an orderly shutdown, with the
+/// socket removed.
 pub fn serve(options: Options) -> Result<(), AgentError> {
     let failed = |source| AgentError::Io {
         what: "the agent's thread".to_owned(),
@@ -238,7 +240,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     let lock_path = runtime.lock();
     let taken = Presence::take(&runtime).map_err(failed(&lock_path.display().to_string()))?;
     let Some(presence) = taken else {
-        // Another one is just starting, whose starter did not live to see it: it will do.
+        // Another agent may be starting whose launcher has died. If so, use that agent.
         if crate::run::await_other(&runtime) {
             crate::run::report_ready();
             return Ok(());
@@ -297,7 +299,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     let (mut nodes, presence) = agent.rule(&received, presence);
     presence.leave();
     coordination::remove_sockets(agent.options.runtime.path());
-    // Who waits for a process to be started waits no more.
+    // Unblock threads that wait for the main thread to start a process.
     drop(received);
     agent.logins.stop();
     let deadline = Instant::now() + 2 * switchboard::FAREWELL_MAX;
@@ -306,7 +308,8 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     for session in &sessions {
         session.end(&SessionError::Stopped);
     }
-    // The farewells are the switchboards' to send: they are short, but on a busy machine they take their time.
+    // The event loops send the deputies their final messages. These are short, but take time on a busy
+    // machine.
     while agent.process_count() > 0 && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -314,7 +317,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         session.writer.finish();
     }
     agent.keep_asked();
-    // Not before: what nodes on other machines are told may go by ssh.
+    // Kill the children only now: the final messages to remote nodes may travel over ssh.
     nodes.values_mut().for_each(end_node);
     agent
         .options
@@ -328,7 +331,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// A thread that turns signals into the agent's end.
+/// Spawns a thread that shuts down the agent when a signal in `set` arrives.
 fn watch_signals(set: signals::Set, events: Sender<Event>) -> io::Result<()> {
     let descriptor = signals::descriptor(set)?;
     spawn("signals", move || {
@@ -347,7 +350,8 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
 }
 
 impl Agent {
-    /// The main thread: until the end. Gives back its place, and the children that are left: embedded nodes, and commands by which others are reached.
+    /// Runs the main loop until shutdown. Returns the remaining children (embedded nodes and login commands)
+    /// and the runtime directory lock.
     fn rule(
         self: &Arc<Self>,
         events: &Receiver<Event>,
@@ -406,7 +410,7 @@ impl Agent {
         (nodes, presence)
     }
 
-    /// Clients find the agent also after somebody has removed its directory.
+    /// Recreates the runtime directory and socket if they were removed, so that clients still find the agent.
     fn stay_reachable(self: &Arc<Self>, presence: &mut Presence) {
         let listener = match presence.restore() {
             Ok(Some(listener)) => listener,
@@ -418,7 +422,7 @@ impl Agent {
         let _ = spawn("clients", move || acceptor.accept(&listener));
     }
 
-    /// Keeps what programs have asked, for the next agent.
+    /// Saves the programs' file access history for the next agent.
     fn keep_asked(&self) {
         let mut kept = lock(&self.kept_asked);
         match files::prefetch::keep(&self.options.asked, *kept) {
@@ -427,7 +431,7 @@ impl Agent {
         }
     }
 
-    /// How long it may still be idle; `None`: for ever.
+    /// Returns the time left until the idle timeout, or `None` if there is no timeout.
     fn idle_left(&self) -> Option<Duration> {
         let idle = self.options.idle;
         if idle.is_zero() {
@@ -442,17 +446,18 @@ impl Agent {
             || self.holdings.in_use.load(Ordering::Relaxed)
         {
             state.used_ms = now_ms();
-            // Somebody has to look again; there is no hurry.
+            // The agent is busy. Check again later; precision is not needed.
             return Some(idle.clamp(Duration::from_millis(100), Duration::from_secs(2)));
         }
         let used = Duration::from_millis(now_ms().saturating_sub(state.used_ms));
         Some(idle.saturating_sub(used))
     }
 
-    /// The session with a place, which is made if there is none. All jobs there are in the one whose number is 0, but those whose pids
-    /// are taken in it.
+    /// Returns the session with a node, creating it if necessary. Jobs use the session with `world` 0 unless
+    /// their pid is already taken there.
     ///
-    /// `environment` is the job's, which the command of a login gets. `client` is told of what takes long.
+    /// `environment` is the job's and is passed to a login command. `client` receives progress reports for
+    /// slow steps.
     fn session(
         self: &Arc<Self>,
         place: &Place,
@@ -471,7 +476,7 @@ impl Agent {
             .then(|| self.logins.take_turn(key.clone(), client));
         let turn = turn.transpose().map_err(abandoned)?;
         let slot = Arc::clone(lock(&self.slots).entry(key).or_default());
-        // Held while the node is reached: others who want it wait for the outcome.
+        // Hold the lock while connecting, so that other callers wait for the result.
         let mut slot = lock(&slot);
         if let Some(session) = &*slot
             && !session.is_over()
@@ -479,7 +484,8 @@ impl Agent {
             if session.is_connected() || !session.all_deputies().is_empty() {
                 return Ok(Arc::clone(session));
             }
-            // Nobody is there to go on with it, and a new connection shows at once whether there can be one.
+            // The disconnected session has no guests to resume, and a fresh connection shows at once whether
+            // the node is reachable.
             session.end(&SessionError::Abandoned);
         }
         let (connection, embedded, making) = match place {
@@ -510,7 +516,7 @@ impl Agent {
                     source,
                 })?;
         *slot = Some(Arc::clone(&session));
-        // In this order: whatever is made can be seen.
+        // In this order, the session is always visible in either `slots` or `makings`.
         drop(slot);
         drop(making);
         turn.iter().try_for_each(Turn::check).map_err(abandoned)?;
@@ -558,7 +564,7 @@ impl Agent {
             })
     }
 
-    /// By which nodes are told what has changed; without it they keep nothing.
+    /// Returns the service that sends cache invalidations to nodes. Without it, nodes cache nothing.
     fn coherence(&self) -> Option<&Arc<Coherence>> {
         let make = || {
             let made = self.options.caches.then(Coherence::start)?;
@@ -586,7 +592,7 @@ impl Agent {
             )
             .map_err(io::Error::other)?,
         );
-        // It is new: nobody has set it.
+        // Cannot fail, because the session is new.
         let _ = session.agent.set(Arc::downgrade(self));
         for _ in 0..self.options.readers.max(1) {
             let reading = Arc::clone(&session);
@@ -604,12 +610,13 @@ impl Agent {
         Ok(session)
     }
 
-    /// Sessions that are not over.
+    /// Returns the sessions that are live or still have deputies.
     fn sessions(&self) -> Vec<Arc<Session>> {
         let slots: Vec<Slot> = lock(&self.slots).values().cloned().collect();
         slots
             .iter()
-            // One that is being made has nothing to show yet, and its end is `makings`'.
+            // Skip sessions being established. They have nothing to show, and `makings` handles their
+            // shutdown.
             .filter_map(|slot| slot.try_lock().ok()?.clone())
             .filter(|session| !session.is_over() || session.deputies.count() > 0)
             .collect()
@@ -625,20 +632,20 @@ impl Agent {
     }
 }
 
-/// Ends an embedded node, and with it its world.
+/// Kills and reaps a login command or an embedded node, whose sandbox dies with it.
 fn end_node(node: &mut Child) {
     let _ = node.kill();
     let _ = node.wait();
 }
 
-/// Milliseconds since 1970.
+/// Returns the current time in milliseconds since the Unix epoch.
 fn now_ms() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |time| time.as_millis() as u64)
 }
 
-/// Locks; what a thread that panicked left behind is as good as anything here.
+/// Locks a mutex, ignoring poisoning: the state that a panicking thread leaves is still usable here.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Reaching nodes.
+//! Establishes connections to nodes.
 
 use std::io;
 use std::net::TcpStream;
@@ -36,39 +36,39 @@ use super::pending_sessions::{Making, Makings};
 use crate::channel;
 use afield_export::mounts::Told;
 
-/// Longest wait for a connection to each of a node's addresses.
+/// Connect timeout for each of a node's addresses.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The same when a lost connection is to be replaced: there will be another attempt.
+/// Connect timeout for a reconnect. It is shorter because further attempts follow.
 const REDIAL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Longest time for proving to each other who one is.
+/// Timeout for mutual authentication.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Longest wait for a node's first words; it makes its world before.
+/// Timeout for a node's `Welcome` frame, which it sends after creating its sandbox.
 const WELCOME_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Why a node cannot be used.
+/// An error connecting to a node.
 #[derive(Debug, Error)]
 pub enum NodeError {
-    /// The name or the connection.
+    /// Name resolution or the connection failed.
     #[error("cannot reach node {node}: {source}")]
     Unreachable {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// What the kernel or resolver said.
+        /// The error from the kernel or resolver.
         source: io::Error,
     },
-    /// The embedded one.
+    /// The embedded node could not be started.
     #[error("cannot start the embedded node: {0}")]
     Embedded(io::Error),
-    /// The agent does not begin anything any more.
+    /// The agent is shutting down.
     #[error("the agent is shutting down")]
     Ends,
-    /// This home's own key.
+    /// This home's key could not be loaded or created.
     #[error("this home's key: {0}")]
     Key(#[from] FileError),
-    /// It is not the node that is trusted under this name.
+    /// The node's key differs from the one trusted under its name.
     #[error(
         "node {node} has an untrusted key: its key is {found}, not {expected}{}. Either another host is \
          impersonating it, or it has a new key; if its owner confirms that, run `afield trust remove NAME` \
@@ -76,86 +76,86 @@ pub enum NodeError {
         near_miss(found, expected)
     )]
     OtherKey {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// The key that it has shown.
+        /// The key that the node presented.
         found: Fingerprint,
-        /// The key that it should have.
+        /// The trusted key.
         expected: Fingerprint,
     },
-    /// No secured link could be had.
+    /// The TLS handshake failed.
     #[error("node {node} does not answer as a node: {source}")]
     Insecure {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// What happened.
+        /// The underlying TLS error.
         source: SecureError,
     },
-    /// It did not say that it is a node.
+    /// The peer did not send a valid node preamble.
     #[error("node {node} does not answer as a node: {source}")]
     NoPreamble {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// What happened.
+        /// The underlying preamble error.
         source: PreambleError,
     },
-    /// No login leads to a node there.
+    /// The login through ssh or another command failed.
     #[error("node {node}: {why}")]
     Login {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// What happened, and a way out.
+        /// Description of the failure and a suggested remedy.
         why: String,
-        /// It would have to ask the user something.
+        /// The login needs interactive input from the user.
         asks: bool,
     },
-    /// It ended before its first words.
+    /// The embedded node exited before completing the handshake.
     #[error("the embedded node ended before it was ready (the agent's log may say why: {log})")]
     EmbeddedEnded {
-        /// The agent's log.
+        /// Path of the agent's log.
         log: String,
     },
-    /// Other protocol.
+    /// The node uses a different protocol version.
     #[error(
         "node {node} speaks protocol {theirs}{version}, this home {PROTOCOL} (afield {ours}): {older}",
         ours = env!("CARGO_PKG_VERSION"),
         older = Side::Home.older(*theirs)
     )]
     Version {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// Its protocol.
+        /// The node's protocol version.
         theirs: u32,
-        /// Its version in words.
+        /// The node's afield version, formatted for the message; empty if unknown.
         version: String,
     },
-    /// It does not want to.
+    /// The node rejected the session.
     #[error("node {node} refuses: {why}")]
     Refused {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// Its words.
+        /// The reason given by the node.
         why: String,
     },
-    /// It has not what home needs.
+    /// The node lacks an RPC interface that home requires.
     #[error("node {node}: {source}: {}", Side::Home.older_by_interface(source))]
     Interface {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// What is missing.
+        /// The interface mismatch.
         source: BindError,
     },
-    /// Whatever is there is not a node.
+    /// The peer does not follow the node protocol.
     #[error("node {node} does not answer as a node: {source}")]
     Strange {
-        /// As the user named it.
+        /// The node's name as the user gave it.
         node: String,
-        /// What happened.
+        /// The underlying link error.
         source: LinkError,
     },
 }
 
-/// A remark on fingerprints that differ as if somebody had mistyped one.
+/// Returns a hint if two fingerprints are similar enough to suggest a typo.
 fn near_miss(found: &Fingerprint, expected: &Fingerprint) -> &'static str {
     let (found, expected) = (found.to_string(), expected.to_string());
     match found
@@ -169,23 +169,24 @@ fn near_miss(found: &Fingerprint, expected: &Fingerprint) -> &'static str {
     }
 }
 
-/// A link to a node after the first words of both sides.
+/// A link to a node after the handshake.
 #[derive(Debug)]
 pub struct Connection {
-    /// From the node.
+    /// Reads frames from the node.
     pub reader: Reader,
-    /// To the node.
+    /// Writes frames to the node.
     pub writer: Writer,
-    /// What it said of itself.
+    /// The node's handshake message.
     pub welcome: Welcome,
-    /// What it has been told of home's file systems.
+    /// The mounts of home that have been announced to the node.
     pub told: Told,
 }
 
-/// A connection to a node daemon, made within a time, and the key that it has to show, if that is known.
+/// A function that connects to a node daemon within a timeout. It returns the socket and the expected key, if
+/// known.
 pub type Reach = Box<dyn Fn(Duration) -> Result<(TcpStream, Option<Fingerprint>), NodeError> + Send + Sync>;
 
-/// The way to a node daemon, for the home with this key.
+/// Opens authenticated connections to one node daemon with this home's identity.
 struct Way {
     name: String,
     reach: Reach,
@@ -193,7 +194,7 @@ struct Way {
 }
 
 impl Way {
-    /// An authenticated and encrypted connection for a session, and whose it is.
+    /// Opens an authenticated, encrypted connection for a session. Also returns the peer's key.
     fn connect(
         &self,
         session: SessionId,
@@ -236,7 +237,7 @@ impl Way {
         Ok((stream, peer))
     }
 
-    /// Another connection for a session.
+    /// Reconnects an existing session.
     fn again(&self, session: SessionId, deadline: Instant) -> Result<Arc<dyn ByteStream>, Redial> {
         let left = deadline.saturating_duration_since(Instant::now());
         match self.connect(session, left.clamp(Duration::from_millis(1), REDIAL_TIME_MAX)) {
@@ -253,7 +254,7 @@ impl Way {
     }
 }
 
-/// The way over TCP to a node daemon that has the key `expected`.
+/// Returns a TCP connector for the node daemon at `address`, whose key must be `expected`.
 pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> Reach {
     let (address, name) = (address.to_owned(), name.to_owned());
     Box::new(move |time_max| {
@@ -274,8 +275,8 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> R
     })
 }
 
-/// Connects to a node daemon, as the home with this key. A lost connection is replaced within `grace`. The session is being made
-/// until the second thing given is dropped.
+/// Connects to a node daemon as the home `identity`. A lost connection may be re-established within `grace`.
+/// The session counts as pending until the returned guard is dropped.
 pub fn connect(
     reach: Reach,
     name: &str,
@@ -308,12 +309,13 @@ pub fn connect(
     carrier.keep().map_err(|error| strange(error.into()))?;
     making.has_link(&carrier);
     let stopped = carrier.clone();
-    // Nobody else will, if there is no session.
+    // On failure there is no session that would shut the link down.
     let connection = greet(Socket::Carried(carrier), name).inspect_err(|_| stopped.shutdown())?;
     Ok((connection, making))
 }
 
-/// Connects to the hub that homes share on a node: a socket that speaks the hub's protocol, for as long as this process runs.
+/// Connects to the coordination service that homes share on a node. Returns a socket that speaks its protocol
+/// for as long as this process runs.
 pub fn connect_to_hub(
     address: &str,
     name: &str,
@@ -340,7 +342,7 @@ pub fn connect_to_hub(
     Ok(ours)
 }
 
-/// The key that whoever listens at an address has. Nothing else is asked of it.
+/// Fetches the key of the node listening at `address`, without starting a session.
 pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
     let way = Way {
         name: address.to_owned(),
@@ -350,7 +352,7 @@ pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
     Ok(way.connect(SessionId::default(), CONNECT_TIME_MAX)?.1)
 }
 
-/// A connection to the first of an address's machines that takes one.
+/// Resolves `address` and connects to the first result that accepts.
 fn reach(address: &str, time_max: Duration) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in hosts::addresses(address)? {
@@ -362,19 +364,20 @@ fn reach(address: &str, time_max: Duration) -> io::Result<TcpStream> {
     Err(last)
 }
 
-/// An embedded node's link, and what goes with it.
+/// Both ends of an embedded node's link, with its side channels.
 pub struct EmbeddedLink {
     pub ours: UnixStream,
     pub theirs: OwnedFd,
-    /// Memory that both sides have.
+    /// Memory shared between the agent and the embedded node.
     pub area: Option<OwnedFd>,
-    /// Home's end of what hands over connections.
+    /// Home's end of the channel that passes connection descriptors.
     pub fd_channel: FdChannel,
 }
 
-/// The two ends of an embedded node's link. What goes with it is ahead of everything else on it, along with a byte each.
+/// Creates an embedded node's link. The side channels' descriptors are sent first, with one byte each.
 ///
-/// Without memory everything goes over the link: a limit on the size of files that the agent cannot get rid of holds for memory files, too.
+/// If the shared memory cannot be created, all data uses the link. This happens under a file size limit that
+/// the agent cannot raise, which also applies to memfds.
 pub fn embedded_link() -> io::Result<EmbeddedLink> {
     let (ours, theirs) = UnixStream::pair()?;
     let area = match Area::create() {
@@ -395,7 +398,7 @@ pub fn embedded_link() -> io::Result<EmbeddedLink> {
     })
 }
 
-/// Exchanges the first words on a new link.
+/// Exchanges `Hello` and `Welcome` frames on a new link.
 pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
     let strange = |source: LinkError| NodeError::Strange {
         node: name.to_owned(),
@@ -408,7 +411,7 @@ pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
     let told = Told::new();
     let hello = wire::encode(&hello(told.points())).map_err(|error| strange(error.into()))?;
     match writer.write_frame(Kind::Hello, 0, &[&hello]) {
-        // It may have said why.
+        // A node that closed the link may have sent a reason first.
         Ok(()) | Err(LinkError::Unsendable) => {}
         Err(error) => return Err(strange(error)),
     }
@@ -458,13 +461,13 @@ pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
     })
 }
 
-/// The first field of both sides' first words, whatever follows.
+/// Decodes the protocol version, which is the first field of the handshake in all versions.
 fn protocol_of(payload: &[u8]) -> Result<u32, wire::WireError> {
     let (protocol, _) = postcard::take_from_bytes(payload)?;
     Ok(protocol)
 }
 
-/// What this home says of itself.
+/// Builds this home's handshake message.
 fn hello(mounts: Vec<MountPoint>) -> Hello {
     let incarnation = Incarnation::ours();
     let uname = rustix::system::uname();

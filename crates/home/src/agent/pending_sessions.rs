@@ -1,5 +1,5 @@
-//! Sessions that are being made. An agent that ends has to end these too: a node that hears nothing would keep its part for the whole
-//! grace time.
+//! Tracks sessions that are being established. An exiting agent must close these too, or the node would
+//! retain its side for the whole grace period.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -7,25 +7,25 @@ use std::time::Instant;
 
 use afield_link::carrier::Carrier;
 
-/// All that are being made on other machines.
+/// All sessions being established with remote nodes.
 #[derive(Debug, Default)]
 pub struct Makings {
     state: Mutex<State>,
-    /// One is made, or came to nothing.
+    /// Signalled when a pending session is established or fails.
     less: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// No more may be begun.
+    /// The agent is shutting down, so no new sessions may start.
     over: bool,
-    /// Links, as soon as there are, by number.
+    /// The link of each pending session, once it exists, by number.
     links: HashMap<u64, Option<Carrier>>,
     last: u64,
 }
 
 impl Makings {
-    /// From now until what it gives is dropped, a session is being made. `None` if the agent ends.
+    /// Registers a pending session until the result is dropped. Returns `None` if the agent is shutting down.
     pub fn begin(self: &Arc<Self>) -> Option<Making> {
         let mut state = self.lock();
         if state.over {
@@ -40,7 +40,8 @@ impl Makings {
         })
     }
 
-    /// No more is begun, and what was is ended; waits for that, and for the nodes to have been told, as far as that can be.
+    /// Rejects new sessions and closes pending ones. Waits for them to end and, where possible, for their
+    /// nodes to be notified.
     pub fn end(&self, deadline: Instant) {
         let links: Vec<Carrier> = {
             let mut state = self.lock();
@@ -61,7 +62,7 @@ impl Makings {
     }
 }
 
-/// One session that is being made.
+/// Guard for a session that is being established.
 #[derive(Debug)]
 pub struct Making {
     all: Arc<Makings>,
@@ -69,7 +70,7 @@ pub struct Making {
 }
 
 impl Making {
-    /// It has got so far that there is a link, with a keeper.
+    /// Records the pending session's link, whose maintenance thread is already running.
     pub fn has_link(&self, link: &Carrier) {
         let over = {
             let mut state = self.all.lock();

@@ -1,4 +1,4 @@
-//! Answers that go ahead of what is asked: for whom, and when.
+//! Decides when, and for which program, file replies are prefetched to a node.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -13,43 +13,44 @@ use super::requests::asker_of;
 use super::session::{Session, SessionError};
 use afield_export::files::prefetch::{Answers, Program};
 
-/// Files that are opened to execute one program: scripts and interpreters.
+/// Maximum number of files (scripts and interpreters) opened for one `execve`.
 const OPENED_MAX: usize = 16;
 
-/// Which program a guest computes, as far as home has seen it begin.
+/// Tracks which program a guest runs, as far as home can observe.
 #[derive(Debug, Clone, Default)]
 pub struct Executed {
-    /// What it computes.
+    /// The running program, if known.
     now: Option<Program>,
-    /// What has been opened to be executed since.
+    /// The first file opened for execution since the last completed `execve`.
     opened: Option<Program>,
     count: usize,
 }
 
 impl Executed {
-    /// A program is opened. The first is the one that is meant, the others are what interprets it.
+    /// Records a file opened for execution. The first is the program; later ones are its interpreters.
     fn open(&mut self, program: &Program) {
         self.count += 1;
         if self.count > OPENED_MAX {
-            // It cannot be executed, or never is.
+            // The earlier `execve` failed or never happened.
             (self.opened, self.count) = (None, 1);
         }
         self.opened.get_or_insert_with(|| Program::clone(program));
     }
 
-    /// It is executed. What it is may not be known: then the node had everything at hand.
+    /// Records a completed `execve`. The program is unknown if the node had all its files cached.
     pub fn executed(&mut self) {
         (self.now, self.count) = (self.opened.take(), 0);
     }
 
-    /// In whose name something is asked.
+    /// Returns the program to which file requests are attributed.
     fn current(&self) -> Option<&Program> {
         self.opened.as_ref().or(self.now.as_ref())
     }
 }
 
 impl Session {
-    /// Before a request is answered: what its program will ask next, as it seems, is answered first.
+    /// Sends replies to the requests that a program is predicted to make next. Called before its current
+    /// request is answered.
     pub(super) fn go_ahead(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
         let deputy = self.deputy(asker_of(request));
         let program = self.files.executed(request, reply);
@@ -70,7 +71,8 @@ impl Session {
         Ok(self.files.list_early(asking.as_ref(), request, reply, send)?)
     }
 
-    /// Before a job is begun: what it takes to start its program. What it asks from the beginning on is that program's asking.
+    /// Prefetches the files needed to start a job's program. The result attributes all the job's initial
+    /// requests to that program.
     pub(super) fn begin_ahead(&self, spawn: &Spawn) -> Result<Executed, SessionError> {
         let mut executed = Executed::default();
         let send = |answers: Answers| self.send_early(&answers);
@@ -85,7 +87,8 @@ impl Session {
         Ok(executed)
     }
 
-    /// Somebody asks for a file's access list: whoever lists a directory asks for all.
+    /// Prefetches the ACLs of a file's siblings when its ACL is requested, since a directory listing requests
+    /// them all.
     pub(super) fn go_through(&self, node: u64) -> Result<(), SessionError> {
         let send = |answers: Answers| self.send_early(&answers);
         Ok(self.files.lists_early(node, send)?)

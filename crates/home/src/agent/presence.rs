@@ -1,5 +1,5 @@
-//! The agent's place in the runtime directory: its lock and its socket. The directory may be removed while the agent runs, at logout or by who
-//! cleans `/tmp`; then it is made again.
+//! The agent's lock and socket in the runtime directory. They are recreated if the directory is removed while
+//! the agent runs, at logout or by a `/tmp` cleaner.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +10,7 @@ use rustix::fs::FlockOperation;
 
 use crate::runtime::RuntimeDir;
 
-/// Held by the agent that clients find.
+/// The runtime directory lock, held by the agent that serves clients.
 #[derive(Debug)]
 pub struct Presence {
     runtime: RuntimeDir,
@@ -18,7 +18,7 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Takes the lock; `None` if another agent has it.
+    /// Acquires the runtime directory lock. Returns `None` if another agent holds it.
     pub fn take(runtime: &RuntimeDir) -> io::Result<Option<Self>> {
         let lock = File::options()
             .create(true)
@@ -32,15 +32,15 @@ impl Presence {
         }))
     }
 
-    /// The socket at which clients find this agent.
+    /// Binds the socket on which clients reach this agent.
     pub fn listen(&self) -> io::Result<UnixListener> {
         let path = self.runtime.socket();
-        // Whoever had this one is dead: the lock says so.
+        // Holding the lock proves that any existing socket is stale.
         let _ = std::fs::remove_file(&path);
         UnixListener::bind(&path)
     }
 
-    /// Makes directory, lock and socket again if they were removed and nobody else has taken the place.
+    /// Recreates the directory, lock and socket if they were removed and no other agent has taken over.
     pub fn restore(&mut self) -> io::Result<Option<UnixListener>> {
         if self.runtime.socket().symlink_metadata().is_ok() {
             return Ok(None);
@@ -56,14 +56,14 @@ impl Presence {
         self.listen().map(Some)
     }
 
-    /// Clients find this agent no more.
+    /// Removes the socket, so that clients no longer find this agent.
     pub fn leave(&self) {
         if self.is_ours() {
             let _ = std::fs::remove_file(self.runtime.socket());
         }
     }
 
-    /// Whether the lock in the directory is the one that this agent has.
+    /// Returns whether the lock file in the directory is the one that this agent holds.
     fn is_ours(&self) -> bool {
         let inode = |found: std::fs::Metadata| (found.dev(), found.ino());
         let there = std::fs::metadata(self.runtime.lock()).map(inode);

@@ -1,7 +1,8 @@
-//! Jobs that wait until there is room: `afield run --queue`.
+//! The job queue behind `afield run --queue`.
 //!
-//! Each waiting client is served by its own thread, and any of these threads dispatches: it asks the nodes how loaded they are, and gives whoever has
-//! room the next job of the [run queues](RunQueues). A job holds a CPU of its place until its first process has ended.
+//! Each queued client has its own thread, and any of these threads may dispatch: it queries the nodes' load
+//! and gives each machine with free capacity the next job from the [run queues](RunQueues). A job occupies
+//! one CPU of its machine until its first process exits.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -20,84 +21,84 @@ use crate::channel::{self, ChannelError};
 use crate::messages::Answer;
 use crate::place::Place;
 
-/// Between two looks at machines while somebody waits.
+/// Interval between load polls while jobs are queued.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
 
-/// Longest wait for nodes' answers in one look.
+/// Maximum time to wait for the nodes' replies in one load poll.
 const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Oldest look at home's CPUs with which the next is compared.
+/// Maximum age of the previous CPU time sample from which home's load is computed.
 const HOME_LOOK_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// A home that others always keep busy runs one job at a time all the same: after the first has waited for so long.
+/// Queueing time after which home runs one job at a time even if other work keeps it busy.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A CPU counts as free if others use less than the rest of it.
+/// Minimum idle fraction at which a CPU counts as free.
 const CPU_PART_MIN: f64 = 0.6;
 
-/// Most jobs that wait.
+/// Maximum number of jobs in a queue.
 const WAITING_MAX: usize = 4096;
 
-/// A job that wants to begin when there is room.
+/// A request to start a job once capacity is available.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Wish {
-    /// Higher is more urgent.
+    /// Queue priority; higher values start first.
     pub priority: i32,
-    /// For people.
+    /// The command line, for display.
     pub command: String,
-    /// Nodes that it may go to. None: it needs home.
+    /// Nodes on which the job may run. If empty, it must run at home.
     pub nodes: Vec<(Place, String)>,
-    /// Home may run it as well.
+    /// The job may also run at home.
     pub home_helps: bool,
-    /// Its environment, which ssh gets.
+    /// The job's environment, which is passed to ssh.
     pub environment: Vec<Vec<u8>>,
 }
 
-/// What a waiting job is told.
+/// A status update for a queued job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Turn {
-    /// It is in the queue.
+    /// The job is still queued.
     Waits(Position),
-    /// It begins: at home, or on this node.
+    /// The job may start on the given node, or at home if `None`.
     Begin(Option<(Place, String)>),
-    /// Somebody has taken it out of the queue.
+    /// The job was removed from the queue, or the queue is full.
     Removed,
 }
 
-/// Where a job is in its queue.
+/// A job's position in its queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// So many are before it.
+    /// Number of jobs ahead of this one.
     pub before: u32,
-    /// So many are in the queue.
+    /// Total number of jobs in the queue.
     pub length: u32,
-    /// Why none of the machines that it may go to takes anybody.
+    /// The reason, if none of the job's eligible machines accepts jobs.
     pub trouble: Option<String>,
 }
 
-/// A job that waits, as `afield queue` shows it.
+/// A queued job, as shown by `afield queue`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queued {
-    /// The process that waits.
+    /// Pid of the queued process.
     pub pid: u32,
-    /// Higher is more urgent.
+    /// Queue priority; higher values start first.
     pub priority: i32,
-    /// It has to run at home.
+    /// The job must run at home.
     pub needs_home: bool,
     /// The command with its arguments.
     pub command: String,
-    /// Since when, milliseconds since 1970.
+    /// Time at which the job was queued, in milliseconds since the Unix epoch.
     pub since_ms: u64,
 }
 
-/// A change of the queue.
+/// An operation on the job queue.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum Change {
-    /// None.
+    /// Lists the queue without changing it.
     Show,
-    /// Another priority.
+    /// Sets a queued job's priority.
     Priority(i32),
-    /// It is not to wait any more, nor to run.
+    /// Removes a job from the queue without running it.
     Remove,
 }
 
@@ -109,22 +110,22 @@ struct Job {
     turn: Mutex<Option<Turn>>,
 }
 
-/// A job that has begun, until its first process has ended.
+/// A dispatched job, tracked until its first process exits.
 #[derive(Debug)]
 struct Begun {
     process: OwnedFd,
-    /// `None`: home.
+    /// The node on which the job runs; `None` for home.
     place: Option<Place>,
 }
 
-/// All that wait, and what they have been given.
+/// The job queue and its dispatcher.
 #[derive(Debug, Default)]
 pub struct Waiting {
     queues: RunQueues<Arc<Job>>,
     dispatcher: Mutex<Dispatcher>,
     changed: Condvar,
     changes: Mutex<u64>,
-    /// Nodes that take nobody, and why.
+    /// Nodes that accept no jobs, with the reason.
     closed: Mutex<Vec<(Place, String)>>,
 }
 
@@ -136,7 +137,7 @@ struct Dispatcher {
 }
 
 impl Agent {
-    /// Serves a client that waits for its turn, until it has it or goes.
+    /// Serves a queued client until its job is dispatched or removed, or the client disconnects.
     pub(super) fn queue(
         self: &Arc<Self>,
         pid: u32,
@@ -202,7 +203,8 @@ impl Agent {
         }
     }
 
-    /// Gives machines with room their next jobs. Returns at once if another thread does so.
+    /// Assigns queued jobs to machines with free capacity. Returns immediately if another thread is
+    /// dispatching.
     fn dispatch(self: &Arc<Self>) {
         let waiting = &self.waiting;
         let Ok(mut dispatcher) = waiting.dispatcher.try_lock() else {
@@ -227,7 +229,7 @@ impl Agent {
             true => Vec::new(),
             false => self.ask_nodes(nodes.clone(), environment, NODES_TIME_MAX),
         };
-        // The fastest first: with room, the queue never waits for them.
+        // Fill the fastest nodes first, but never hold a job back for them while others have capacity.
         let mut rooms: Vec<(f64, f64, (Place, String))> = Vec::new();
         let mut closed = Vec::new();
         for (node, state) in nodes.into_iter().zip(states) {
@@ -274,7 +276,7 @@ impl Agent {
         waiting.tell_change();
     }
 
-    /// For how long the job has waited that home would take next.
+    /// Returns how long the next job eligible for home has been queued.
     fn longest_wait(&self) -> Duration {
         let queues = &self.waiting.queues;
         let since = |line| queues.list(line, |job, _| (job.wish.home_helps, job.since_ms));
@@ -285,7 +287,8 @@ impl Agent {
         })
     }
 
-    /// Changes the place of the job whose process has this pid, if one is given, and says what waits then: those that need home first.
+    /// Applies `change` to the job with this pid and returns the queue, home-only jobs first. Returns `None`
+    /// if the job to change is not queued.
     pub(super) fn change_queue(&self, pid: u32, change: Change) -> Option<Vec<Queued>> {
         let queues = &self.waiting.queues;
         let found = match change {
@@ -316,7 +319,7 @@ impl Agent {
 }
 
 impl Waiting {
-    /// Why a job cannot begin anywhere, however much room there is.
+    /// Returns why a job cannot start anywhere, regardless of free capacity.
     fn trouble_of(&self, wish: &Wish) -> Option<String> {
         if wish.home_helps || wish.nodes.is_empty() {
             return None;
@@ -335,7 +338,7 @@ impl Waiting {
         self.changed.notify_all();
     }
 
-    /// Waits for the next change, or for so long.
+    /// Waits up to `time_max` for the queue to change.
     fn await_change(&self, time_max: Duration) {
         let changes = lock(&self.changes);
         let before = *changes;
@@ -354,7 +357,7 @@ impl Dispatcher {
 
     fn begin(&mut self, job: &Job, node: Option<(Place, String)>) {
         let process = Pid::from_raw(job.pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        // One that is gone needs nothing.
+        // A process that has already exited occupies no CPU.
         if let Some(process) = process {
             let place = node.as_ref().map(|(place, _)| place.clone());
             self.begun.push(Begun { process, place });
@@ -362,12 +365,13 @@ impl Dispatcher {
         *lock(&job.turn) = Some(Turn::Begin(node));
     }
 
-    /// CPUs of home that nobody uses: by what programs of normal priority have used since the last look, and by what has begun here.
+    /// Estimates the number of free CPUs at home from the normal-priority CPU time since the last sample and
+    /// the jobs dispatched here.
     fn room_at_home(&mut self) -> f64 {
         let cpus = std::thread::available_parallelism().map_or(1, |count| count.get()) as f64;
         let now = CpuTimes::now();
         let before = std::mem::replace(&mut self.home_times, now);
-        // What was long ago says nothing: the next look does.
+        // An old sample says nothing about the current load, so wait for the next poll.
         let (Some(before), Some(now)) = (
             before.filter(|before| before.at.elapsed() < HOME_LOOK_AGE_MAX),
             now,
@@ -384,7 +388,7 @@ fn say(socket: &UnixStream, turn: Turn) -> Result<(), ChannelError> {
     channel::send_control(socket.as_fd(), 0, &Answer::Turn(turn), None)
 }
 
-/// Whether the client has closed the connection; it says nothing more.
+/// Returns whether a queued client has disconnected. It sends no more data, so a readable socket means EOF.
 fn has_gone(socket: &UnixStream) -> bool {
     is_readable(socket)
 }

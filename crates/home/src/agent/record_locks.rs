@@ -1,7 +1,7 @@
 //! File requests that wait for locks.
 //!
-//! POSIX record locks belong to processes, so deputies take them, with a descriptor of the file that they get from here.
-//! Locks of open files are the file service's own, but waiting for one takes a thread.
+//! POSIX record locks belong to processes, so deputies acquire them, using a descriptor that the agent sends.
+//! The file service itself holds locks on open file descriptions, but each blocking request needs a thread.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
@@ -21,30 +21,30 @@ use crate::sys::interrupt::Flag;
 use crate::sys::process;
 use afield_export::files::{LockKind, LockWait, Outcome, Validity, get_lock_reply, status_reply};
 
-/// A file request that waits for something else than a file.
+/// The state of a file request that is waiting for a lock operation.
 #[derive(Debug)]
 pub enum Waiting {
-    /// It is being looked at; true if it was cancelled meanwhile.
+    /// The file service is still processing the request. The flag is set if it was cancelled meanwhile.
     Beginning(bool),
-    /// A deputy takes the lock.
+    /// A deputy is acquiring or testing a record lock.
     Record {
         deputy: Arc<DeputyEntry>,
         unique: u64,
         test: bool,
     },
-    /// A deputy drops a lock, and nobody waits for that.
+    /// A deputy is releasing a record lock. The node expects no reply.
     Unlock(Arc<DeputyEntry>),
-    /// A deputy drops its locks on a file; the reply is ready.
+    /// A deputy is releasing all its locks on a file, after which the prepared reply is sent.
     Flush {
         deputy: Arc<DeputyEntry>,
         reply: Vec<u8>,
     },
-    /// A thread waits for the lock.
+    /// An agent thread is waiting for the lock.
     Thread(Arc<WaitingThread>),
 }
 
 impl Waiting {
-    /// The deputy on which it depends.
+    /// Returns the deputy that the request is waiting for, if any.
     pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
         match self {
             Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock(deputy) => Some(deputy),
@@ -52,7 +52,7 @@ impl Waiting {
         }
     }
 
-    /// Ends the wait, if it is the agent's own.
+    /// Interrupts the request if an agent thread is waiting for the lock.
     pub fn interrupt(&self) {
         if let Self::Thread(thread) = self {
             thread.flag.interrupt(0);
@@ -61,22 +61,23 @@ impl Waiting {
     }
 }
 
-/// A thread that waits for a lock of an open file.
+/// A thread that waits for a lock on an open file description.
 #[derive(Debug, Default)]
 pub struct WaitingThread {
     flag: Flag,
-    /// Its id, while it waits.
+    /// The thread's id while it is waiting.
     tid: Mutex<Option<i32>>,
 }
 
 impl WaitingThread {
-    /// Ends the wait. Between looking and waiting there is a gap in which a signal is lost, so it is sent until it works.
+    /// Interrupts the lock wait. A signal that arrives between the flag check and the blocking call is lost,
+    /// so it is resent until the wait ends.
     fn interrupt(self: &Arc<Self>) {
         let thread = Arc::clone(self);
         let insist = move || {
             loop {
                 match &*lock(&thread.tid) {
-                    // Under the lock, so that the thread is still there.
+                    // Holding the mutex ensures that the thread still exists.
                     Some(tid) => thread.flag.interrupt(*tid),
                     None => break,
                 }
@@ -87,11 +88,11 @@ impl WaitingThread {
     }
 }
 
-/// Stack of a thread that waits.
+/// Stack size of a thread that waits for a file lock.
 const STACK_BYTES: usize = 64 << 10;
 
 impl Session {
-    /// Sends a file reply, or sees to what has to be done before.
+    /// Sends the reply to a file request, or starts the work that must precede the reply.
     pub(super) fn finish_file(
         self: &Arc<Self>,
         id: u64,
@@ -141,7 +142,7 @@ impl Session {
                 self.pending.remove(id);
                 let waiting = Waiting::Flush {
                     deputy: Arc::clone(&deputy),
-                    // What is left now may not be when the deputy has answered.
+                    // The file state appended to the reply may be stale by the time the deputy answers.
                     reply: without_aftermath(std::mem::take(reply)),
                 };
                 self.pending.insert(id, Outstanding::File(waiting))?;
@@ -158,7 +159,7 @@ impl Session {
                         status.directory = vec![occupied];
                         status.started
                     };
-                    // One that is starting is there already.
+                    // A deputy that is still starting is already in this directory.
                     if started {
                         self.tell(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
                     }
@@ -176,7 +177,7 @@ impl Session {
         }
     }
 
-    /// The reply, with what has changed while it was made.
+    /// Sends a file reply, with a trailer that reports changes made while it was prepared.
     fn reply_then(
         &self,
         id: u64,
@@ -218,8 +219,8 @@ impl Session {
             }
         };
         let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
-        // Held until the message is sent: no other request may get ahead of the descriptor and rely on it, and no
-        // cancellation ahead of what it cancels.
+        // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
+        // on its descriptor nor by its own cancellation.
         let mut status = lock(&deputy.status);
         let waiting = match unlock {
             true => Waiting::Unlock(Arc::clone(deputy)),
@@ -249,7 +250,8 @@ impl Session {
         self.tell(deputy, id, &message, is_new.then_some(descriptor))
     }
 
-    /// Puts what a request waits for in the place of its beginning. True if it was cancelled: it is forgotten then.
+    /// Replaces a request's `Beginning` state with `waiting`. If the request was cancelled meanwhile, removes
+    /// it and returns `true`.
     fn replace_beginning(&self, id: u64, waiting: Waiting) -> Result<bool, SessionError> {
         if let Some(Outstanding::File(Waiting::Beginning(true))) = self.pending.remove(id) {
             return Ok(true);
@@ -274,7 +276,7 @@ impl Session {
                 wait.run(&mut reply);
             }
             *lock(&thread.tid) = None;
-            // A link that is at its end is its readers' to find.
+            // The link's reader threads detect a closed link.
             let _ = session.reply_file(id, &reply);
         };
         if std::thread::Builder::new()
@@ -288,7 +290,7 @@ impl Session {
         Ok(())
     }
 
-    /// A deputy answered.
+    /// Handles a deputy's reply to a record lock request.
     pub(super) fn finish_lock(&self, id: u64, result: Result<LockRecord, i32>) -> Result<(), SessionError> {
         let (unique, test) = match self.pending.remove(id) {
             Some(Outstanding::File(Waiting::Record { unique, test, .. })) => (unique, test),
@@ -308,7 +310,7 @@ impl Session {
         }
     }
 
-    /// A deputy has dropped its locks on a file.
+    /// Sends the deferred flush reply once the deputy has released its locks on the file.
     pub(super) fn finish_unlock(&self, id: u64) -> Result<(), SessionError> {
         match self.pending.remove(id) {
             Some(Outstanding::File(Waiting::Flush { reply, .. })) => self.reply_file(id, &reply),
@@ -316,7 +318,7 @@ impl Session {
         }
     }
 
-    /// The deputy that it depends on is no more.
+    /// Completes a pending lock request whose deputy has exited.
     pub(super) fn finish_waiting(&self, id: u64, waiting: Waiting, errno: i32) -> Result<(), SessionError> {
         match waiting {
             Waiting::Record { unique, .. } => self.answer_file(id, unique, errno),

@@ -1,4 +1,4 @@
-//! What comes from the node: threads that read the link in turn.
+//! Handles frames from the node. Several threads take turns reading the link.
 
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -27,14 +27,14 @@ use super::{homeward, lock};
 use crate::messages::ToDeputy;
 use afield_export::files::{FileService, is_record_lock};
 
-/// Most calls of one job of which its user is told.
+/// Maximum number of distinct unsupported system calls reported per job.
 const TOLD_MAX: usize = 512;
 
-/// Most words of a node that are passed on to the user of one job.
+/// Maximum number of a node's notices shown per job.
 const NOTICES_MAX: usize = 16;
 
 impl Session {
-    /// Reads and serves until the session is over; several threads do so.
+    /// Reads and serves requests until the session ends. Runs on several threads.
     pub(super) fn read_link(self: &Arc<Self>) {
         let mut reply = Vec::new();
         while let Some(request) = self.next_file_request() {
@@ -44,7 +44,7 @@ impl Session {
         }
     }
 
-    /// Outside of the turn. `reply` is room for one.
+    /// Serves a file request while another thread reads the link. `reply` is a reusable buffer.
     fn serve_file(self: &Arc<Self>, request: Frame, reply: &mut Vec<u8>) -> Result<(), SessionError> {
         reply.clear();
         let validity = self.files.begin();
@@ -61,7 +61,8 @@ impl Session {
         self.finish_file(id, asker, outcome, validity, reply)
     }
 
-    /// Reads until there is a file request; everything else is done meanwhile, in the link's order. `None` when the session is over.
+    /// Returns the next file request, handling all other frames in link order on the way. Returns `None` once
+    /// the session has ended.
     fn next_file_request(self: &Arc<Self>) -> Option<Frame> {
         self.turns.next(|frame| {
             if self.is_over() {
@@ -77,11 +78,12 @@ impl Session {
                     Next::Leave(request)
                 }
                 Err(error) => {
-                    // In the turn, so that no other thread reads on.
+                    // End the session while still the exclusive reader, so that no other thread reads
+                    // further.
                     self.end(&error);
                     match self.is_over() {
                         true => Next::Stop,
-                        // Only an answer could not be sent.
+                        // The error was only a failure to send a reply.
                         false => Next::More,
                     }
                 }
@@ -89,7 +91,7 @@ impl Session {
         })
     }
 
-    /// In the reader's turn: everything but file requests is done here.
+    /// Handles a frame as the link's exclusive reader. Returns file requests that may be served concurrently.
     fn take(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
         self.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
@@ -133,7 +135,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Guests have read messages that did not pass here.
+    /// Logs mailbox messages that guests have received without passing through home.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[PassedMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
@@ -146,7 +148,7 @@ impl Session {
         Ok(())
     }
 
-    /// Counts a file request that a guest waits for.
+    /// Counts a file request as a round trip if a guest waits for it.
     fn count_file(&self, request: &Frame, reply: &[u8]) {
         let Some(deputy) = self.deputy(asker_of(&request.payload)) else {
             return;
@@ -159,7 +161,8 @@ impl Session {
         }
     }
 
-    /// Those that may wait for long are noted in the turn, so that a cancellation finds them.
+    /// Registers file lock requests in link order, since they may block and a later cancellation must find
+    /// them.
     fn note_file(&self, frame: &Frame) -> Result<(), SessionError> {
         if frame.id & FILE_ID == 0 {
             return Err(SessionError::Violation(format!(
@@ -180,7 +183,7 @@ impl Session {
 
     fn pass_call(self: &Arc<Self>, frame: &Frame) -> Result<(), SessionError> {
         let (header, _) = wire::split::<CallHeader>(&frame.payload, "call")?;
-        // A guest may call while its deputy has just been killed. It must not go on by the answer.
+        // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
         let Some(deputy) = self.deputy(header.pid.get()) else {
             self.node.kill(header.pid.get())?;
             return self.fail_call(frame.id, libc::EINTR);
@@ -242,8 +245,8 @@ impl Session {
         self.deliver(&deputy, Kind::Call, frame.id, &frame.payload)
     }
 
-    /// Home's kernel does not see that a child has executed a program, after which its parent may not give it a group. The
-    /// session says so in a third argument.
+    /// Returns the errno for `setpgid` on a child that has already called `execve`. Home's kernel did not see
+    /// that call, so the node flags it in a third argument.
     fn refuse_group(&self, deputy: &DeputyEntry, header: &CallHeader) -> Option<i32> {
         let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
         let child = self.deputy(u32::try_from(target).ok()?)?;
@@ -271,7 +274,7 @@ impl Session {
             }
             Some(HandleOp::Append) => {
                 let writer = self.deputy(header.pid.get());
-                // Whoever sees what is written may look at what the guest has done before.
+                // A process that sees this output may check the effects of the guest's earlier operations.
                 if let Some(writer) = &writer
                     && self.streams.awaits(handle, writer)
                 {
@@ -300,7 +303,7 @@ impl Session {
         if answered && deputy.listener() == 0 {
             return self.answer_for_home(frame.id, op, header);
         }
-        // Those that there are not count as one, since each is kept.
+        // Count all unknown operations under one key, since each key takes memory.
         let operation = Operation::Object(op.map_or(0, |op| op as u32));
         let mut passing = Passing::On;
         if let Some(op) = op.filter(|_| answered) {
@@ -329,7 +332,8 @@ impl Session {
             self.give_area(&deputy)?;
         }
         if op == Some(HandleOp::Open) {
-            // The deputy does not know the file service's nodes; it gets a way to this one, or its open file if that is locked.
+            // The deputy does not know FUSE inode numbers. Send it an `O_PATH` descriptor, or the open file
+            // if that holds a lock.
             let (node, open) = (header.handle.get(), <[u8; 8]>::try_from(data));
             let is_open = open.is_ok();
             let file = match open {
@@ -391,7 +395,7 @@ impl Session {
         }
     }
 
-    /// The node cancels a request. It will be answered in any case.
+    /// Handles the node's cancellation of a request. The request still gets a reply.
     pub(super) fn cancel(&self, id: u64) -> Result<(), SessionError> {
         let is_homeward = |what: Option<&mut Outstanding>| matches!(what, Some(Outstanding::Homeward(_)));
         if self.pending.with(id, is_homeward) && self.pending.remove(id).is_some() {
@@ -402,7 +406,7 @@ impl Session {
             None => match self.streams.cancel(id) {
                 Some(Cancelled::Kept(Kind::Call)) => return self.fail_call(id, libc::EINTR),
                 Some(Cancelled::Kept(_)) => return self.fail_operation(id, libc::EINTR),
-                // It may have arrived there in between.
+                // The request may have reached the deputy in the meantime.
                 Some(Cancelled::Passing) => self.pending.interrupt(id),
                 None => None,
             },
@@ -414,8 +418,9 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Passes on what has waited for what was written before it. Those for whom its reader had to wait are done with, and who calls this may be the one who
-    /// hears of others.
+    /// Forwards a request that was deferred behind buffered stream writes. Skips the waits for deputies: the
+    /// link's reader has already done those, and the caller may be the thread that would have to complete
+    /// newer ones.
     pub(super) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -429,14 +434,14 @@ impl Session {
         }
     }
 
-    /// Tells the user why a program is not executed that natively is.
+    /// Explains to the user why a program that runs natively cannot be executed on the node.
     fn tell_unusable(&self, pid: u32, program: &Path, why: &str) -> Result<(), SessionError> {
         let program = wire::presentable(&program.to_string_lossy());
         let text = format!("execve: {program} {why}; `afield run --on home` runs it at home");
         self.notice_once(pid, text)
     }
 
-    /// Passes the node's words on to the user of a guest's job, each once.
+    /// Shows a notice from the node to the user of a guest's job, suppressing duplicates.
     pub(super) fn notice(&self, pid: u32, text: &str) -> Result<(), SessionError> {
         self.notice_once(pid, format!("node {}: {}", self.name, wire::presentable(text)))
     }
@@ -454,7 +459,7 @@ impl Session {
         self.tell(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// Sees to it that a deputy has the memory that the node shares.
+    /// Sends a deputy the memory area shared with the embedded node, unless it already has it.
     fn give_area(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         let Some(area) = &self.area else {
             return Err(SessionError::Violation(
@@ -485,12 +490,12 @@ impl Session {
             status.ending = true;
             status.hidden = true;
         }
-        // A sibling's parent may be no deputy. All that can be done then is to end it.
+        // A sibling's parent may not be a deputy, in which case the child can only be killed.
         let keeper = child.parent.unwrap_or(parent);
         match self.deputy(keeper).filter(|keeper| !lock(&keeper.status).ending) {
-            // The child's channel stays open until its end: otherwise it would end by itself, and be seen.
+            // Keep the child's channel open until it is gone. Otherwise it would exit on its own, visibly.
             Some(keeper) => self.tell(&keeper, 0, &ToDeputy::Unfork { pid }, None),
-            // Nobody is left to see it.
+            // No parent remains that could observe the exit.
             None => {
                 self.unregister(pid);
                 Ok(())
@@ -504,7 +509,7 @@ impl Session {
         }
         let Exit { pid, status, usage } = exit;
         let Some(deputy) = self.deputy(pid) else {
-            // Its parent may be waiting to hear of this.
+            // The deputy is already gone, but its parent may be waiting for the resource usage.
             let killed = self.killed.take(pid);
             return match killed {
                 Some((parent, children)) => self.tell_usage(parent, pid, usage, &children).map(drop),
@@ -518,7 +523,7 @@ impl Session {
             own.dumps = libc::WIFSIGNALED(status) && libc::WCOREDUMP(status);
             own.children_usage
         };
-        // Its own end may have been seen a moment ago.
+        // The deputy's own exit may have been recorded just now.
         self.killed.take(pid);
         deputy.job_record.add_usage(&usage);
         if let Some(parent) = deputy.parent
@@ -533,12 +538,13 @@ impl Session {
             supervisor.charge(pid, usage, &children);
         }
         self.forget_spares_of(pid)?;
-        // Before anybody sees that it is gone.
+        // Release the guest's streams before its exit becomes visible.
         self.streams.left(pid);
         self.tell(&deputy, 0, &ToDeputy::Exit { status }, None)
     }
 
-    /// Tells a parent's deputy what a child has used, wherever the parent computes. False if it is no guest of this node.
+    /// Sends a child's resource usage to its parent's deputy, in any session. Returns `false` if the parent
+    /// is not a guest of this node.
     fn tell_usage(
         &self,
         parent: u32,
@@ -560,13 +566,13 @@ impl Session {
         if let Some((session, parent)) = sessions.into_iter().find_map(elsewhere)
             && let Err(error) = tell(&session, &parent)
         {
-            // That is the other session's end, not this one's.
+            // The error concerns the other session and must not end this one.
             debug!("node {}: {error}", session.name);
         }
         Ok(false)
     }
 
-    /// A guest has been told what has become of its child.
+    /// Makes a deputy reap a child that its guest has already waited for on the node.
     pub(super) fn reap(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
         let Some(deputy) = self.deputy(parent) else {
             return Ok(());
@@ -590,7 +596,8 @@ impl Session {
         self.tell(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// As [`unsupported`](Self::unsupported), with the node's reason, each once.
+    /// Like [`unsupported`](Self::unsupported), reports a failed system call, but with the node's reason.
+    /// Duplicates are suppressed.
     pub(super) fn refused(&self, pid: u32, call: u32, number: i32, why: &str) -> Result<(), SessionError> {
         if self.verbose_root(pid).is_none() {
             return Ok(());
@@ -607,7 +614,7 @@ impl Session {
         }
     }
 
-    /// The first process of a guest's job, if its user wants to know of such things.
+    /// Returns the root deputy of a guest's job if the job runs in verbose mode.
     fn verbose_root(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let deputy = self.deputy(pid)?;
         self.deputy(deputy.job).filter(|root| root.verbose)
@@ -625,12 +632,13 @@ impl Session {
     }
 }
 
-/// More requests than guests have in flight.
+/// Returns the error for a node that sends more stream requests than guests can have in flight.
 fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }
 
-/// Calls after which a guest's rights to files may differ from other guests'. (Of `prctl` home hears what is about capabilities.)
+/// Returns whether a system call can make a guest's file permissions differ from other guests'. This includes
+/// `prctl`, whose capability options are forwarded to home.
 pub(super) fn changes_rights(number: u32) -> bool {
     matches!(
         number,
@@ -648,7 +656,7 @@ pub(super) fn changes_rights(number: u32) -> bool {
     )
 }
 
-/// Whether it is a `prctl` about something else.
+/// Returns whether a call is a `prctl` that does not affect capabilities.
 fn is_harmless(number: u32, option: u64) -> bool {
     let rights = [
         libc::PR_CAPBSET_DROP,
@@ -658,13 +666,13 @@ fn is_harmless(number: u32, option: u64) -> bool {
     number == nr::PRCTL && !rights.contains(&(option as i32))
 }
 
-/// The deputy that alone does what a frame asks, if that is so.
+/// Returns the pid of the deputy that executes a frame's request entirely by itself, if any.
 fn deputy_of(frame: &Frame) -> Option<u32> {
     match frame.kind {
         Kind::Call => wire::split::<CallHeader>(&frame.payload, "call")
             .ok()
             .map(|(header, _)| header.pid.get()),
-        // What is appended the agent writes itself.
+        // The agent performs `Append` writes itself.
         Kind::Handle => wire::split::<HandleHeader>(&frame.payload, "operation")
             .ok()
             .filter(|(header, _)| HandleOp::from_wire(header.op.get()) != Some(HandleOp::Append))
@@ -674,12 +682,12 @@ fn deputy_of(frame: &Frame) -> Option<u32> {
     }
 }
 
-/// Whose file request it is, as far as the node says.
+/// Returns the pid that issued a file request, as reported by the node.
 pub(super) fn asker_of(request: &[u8]) -> u32 {
     RequestHeader::ref_from_prefix(request).map_or(0, |(header, _)| header.pid)
 }
 
-/// NUL-separated arguments as one line.
+/// Joins NUL-separated arguments with spaces.
 pub(super) fn words_of(arguments: &[u8]) -> String {
     let arguments = arguments.strip_suffix(b"\0").unwrap_or(arguments);
     let line: Vec<u8> = arguments
@@ -689,7 +697,7 @@ pub(super) fn words_of(arguments: &[u8]) -> String {
     String::from_utf8_lossy(&line).into_owned()
 }
 
-/// Says what a guest waits for, to whoever wants to know why.
+/// Logs, at trace level, a file request that a guest waits for.
 fn trace_file(files: &FileService, (pid, cause): (u32, Cause), request: &[u8], reply: &[u8]) {
     let Ok((header, body)) = RequestHeader::ref_from_prefix(request) else {
         return;

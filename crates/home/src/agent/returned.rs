@@ -1,4 +1,4 @@
-//! Processes at home that have been afield, for `afield explain`.
+//! Statistics of processes that have migrated home, for `afield explain`.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -8,31 +8,32 @@ use super::lock;
 use super::migration::Moved;
 use crate::proc::start_of;
 
-/// Most that are remembered.
+/// Maximum number of returned processes remembered.
 const PROCESSES_MAX: usize = 256;
 
-/// Those that have come home and run there.
+/// The processes that have migrated home and run there, by pid.
 #[derive(Debug, Default)]
 pub struct Returned(Mutex<HashMap<u32, Process>>);
 
 #[derive(Debug)]
 struct Process {
-    /// When it was started: its pid may be another one's later.
+    /// The process's start time, used to detect pid reuse.
     started: Option<u64>,
     explained: Explained,
-    /// It is still to come.
+    /// The migration home is still in progress.
     is_expected: bool,
 }
 
 impl Process {
-    /// Whether it is still there, and has this pid.
+    /// Returns whether `pid` still refers to this process.
     fn is_there(&self, pid: u32) -> bool {
         self.started.is_some() && self.started == start_of(pid)
     }
 }
 
 impl Returned {
-    /// These are about to come home. They are known here before their session forgets them, and forgotten if they have not come when the result is dropped.
+    /// Registers processes that are about to migrate home, before their session forgets them. Dropping the
+    /// result removes those that have not arrived.
     pub fn expect(&self, coming: &[Option<Explained>]) -> Expected<'_> {
         let coming = coming.iter().flatten();
         let pids = coming.clone().map(|explained| explained.pid).collect();
@@ -40,7 +41,7 @@ impl Returned {
         Expected { returned: self, pids }
     }
 
-    /// One has come home.
+    /// Records a process that now runs at home.
     pub fn add(&self, explained: Explained) {
         self.insert(explained, false);
     }
@@ -61,21 +62,22 @@ impl Returned {
         }
     }
 
-    /// What is known of one that is still at home.
+    /// Returns the statistics of a process that is still running at home.
     pub fn explain(&self, pid: u32) -> Option<Explained> {
         let all = lock(&self.0);
         let process = all.get(&pid).filter(|process| process.is_there(pid))?;
         Some(process.explained.clone())
     }
 
-    /// All that are still there.
+    /// Returns the pids of all recorded processes that still exist.
     pub fn pids(&self) -> Vec<u32> {
         let all = lock(&self.0);
         let there = all.iter().filter(|(pid, process)| process.is_there(**pid));
         there.map(|(pid, _)| *pid).collect()
     }
 
-    /// It goes to a node again: where it has been, the last time last, and how often it was moved.
+    /// Removes a process that migrates to a node again. Returns its recent migrations, oldest first, and
+    /// their total number.
     pub fn take(&self, pid: u32) -> (VecDeque<Moved>, u32) {
         let known = self.explain(pid);
         lock(&self.0).remove(&pid);
@@ -86,7 +88,7 @@ impl Returned {
     }
 }
 
-/// Processes that are about to come home.
+/// Guard for the entries of processes that are about to migrate home.
 #[derive(Debug)]
 pub struct Expected<'a> {
     returned: &'a Returned,

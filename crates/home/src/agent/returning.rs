@@ -1,9 +1,13 @@
-//! Brings jobs home that mostly wait for home.
+//! Migrates jobs home that spend most of their time waiting for home.
 //!
-//! A thread follows each job on a distant node: how often it waits for home, which is [counted](super::trips) anyway, and how much it computes. [`Homeward`] says when the job would be done sooner at home.
-//! Then those of its processes come home that make others ([`makers`]), the one that waits most first. A program that makes no others stays until it ends: it may have noted things that differ at home, such as
-//! device numbers. Programs that the job executes later begin at home, and a [guardian](super::guardian) sends those to the node that compute for long. Programs of [spread](super::spread) jobs are followed as well;
-//! they have a supervisor already.
+//! A thread monitors each job on a high-latency node: its round trips, which are [counted](super::trips)
+//! anyway, and its CPU time. [`Homeward`] decides when the job would finish sooner at home. The processes
+//! that spawn others ([`makers`]) then migrate, starting with the one that waits most. Other programs stay
+//! until they exit, since they may have recorded values that differ at home, such as device numbers.
+//!
+//! Programs that the job executes later start at home, and a [supervisor](super::guardian) sends the
+//! CPU-bound ones to the node. Programs of [`--spread`](super::spread) jobs are monitored too; they already
+//! have a supervisor.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,46 +28,48 @@ use crate::place::Place;
 use crate::ptrace_scope::Scope;
 use crate::starts;
 
-/// Between two looks at a job that waits.
+/// Sampling interval for a job that mostly waits for home.
 const LOOK_FIRST: Duration = Duration::from_millis(100);
 
-/// Between two looks at a job that computes.
+/// Maximum sampling interval, reached while a job is CPU-bound.
 const LOOK_LAST: Duration = Duration::from_secs(1);
 
-/// Threads that wake one after the other until a ping is answered. On a busy machine each waits for a CPU.
+/// Number of thread wakeups in a ping's round trip. On a busy machine, each waits for a CPU.
 const WAKES: u32 = 4;
 
-/// Bytes per second that a link is taken to carry until more have gone over it.
+/// Assumed link throughput in bytes per second, until a higher rate is observed.
 const RATE_MIN: f64 = 12.5e6;
 
-/// A guest that has had this part of a CPU computes.
+/// Fraction of a CPU above which a guest counts as CPU-bound.
 const COMPUTING_PART: f64 = 0.5;
 
-/// Round trips until most short programs have ended whose parent has come home.
+/// Number of round trips within which most short-lived programs exit after their parent has migrated home.
 const SHORT_TRIPS: u32 = 16;
 
-/// After this time the shortest round trip is that of the network, however busy the machines are.
+/// Time after which the minimum round-trip time reflects the network, however busy the machines are.
 const SURE_AFTER: Duration = Duration::from_secs(1);
 
-/// A program that has made so many processes is taken to make more, as shells do. Others start a single helper, for example to compress their output.
+/// Number of forks after which a program is expected to keep forking, like a shell. Other programs may start
+/// a single helper, for example to compress their output.
 const MADE_MIN: u32 = 2;
 
-/// A job, and where its user wants it to compute.
+/// A job to monitor, and the node that its user chose.
 pub(super) struct Sent {
     pub(super) job: Arc<Job>,
     pub(super) place: Place,
     pub(super) name: String,
-    /// By which the next such job is known, if that may begin at home.
+    /// The key that identifies later runs of the job, if those may start at home.
     pub(super) program: Option<Program>,
     pub(super) environment: Vec<Vec<u8>>,
-    /// How often it has come home before.
+    /// Number of times the job has already migrated home.
     pub(super) returns: u32,
-    /// The parent of its first process, if that supervises what comes home.
+    /// The supervisor for processes that migrate home. It is set from the start if it is the parent of the
+    /// job's first process.
     pub(super) guardian: Option<Guardian>,
 }
 
 impl Agent {
-    /// Follows a job that has begun on a node, until nothing of it is there.
+    /// Spawns a thread that monitors a job until none of its processes remains on the node.
     pub(super) fn follow(self: &Arc<Self>, session: &Arc<Session>, sent: Sent) {
         let may_come = match Scope::here() {
             Scope::All => true,
@@ -84,23 +90,24 @@ impl Agent {
         }
     }
 
-    /// Who chooses where a job's programs compute at home, if its own parent does not.
+    /// Returns the supervisor registered with the agent that places a job's programs, if any.
     fn supervisor_of(&self, job: &Job) -> Option<Arc<Supervisor>> {
         job.supervisor.clone().or_else(|| self.supervisor_above(job.pid))
     }
 }
 
-/// Round trips of a job since it began.
+/// Monotonic round-trip counters of a job since its start.
 #[derive(Debug, Default)]
 struct Trips {
-    /// What was counted last.
+    /// The previous raw sample.
     last: Done,
     home: u64,
     lack: u64,
 }
 
 impl Trips {
-    /// Adds what is new in this count. It may be lower than the last one: a guest that goes to another node takes its part along, and one that ends meanwhile is counted twice.
+    /// Adds the increase since the previous sample. A sample may be lower: a guest that migrates takes its
+    /// counts along, and one that exits during sampling is counted twice.
     fn add(&mut self, counted: Done) -> Done {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);
@@ -119,18 +126,19 @@ struct Follower<'a> {
     sent: Sent,
     began: Instant,
     homeward: Homeward,
-    /// CPU time of each guest, and when that was.
+    /// Time of the last sample, and each guest's CPU time then.
     uses: (Duration, HashMap<u32, Duration>),
     trips: Trips,
-    /// The most bytes per second that were seen on the link.
+    /// Highest throughput observed on the link, in bytes per second.
     rate: f64,
-    /// When the link was looked at last, and how many bytes it had carried by then.
+    /// Time of the last link sample, and the total bytes transferred by then.
     carried: (Duration, u64),
-    /// How long this thread waits for a CPU after it has slept.
+    /// Smoothed scheduling delay of this thread after a sleep.
     late: Duration,
-    /// The longest round trip that was seen. How busy the machine is at the job's end does not say what the job has lost.
+    /// Highest round-trip time observed. The final value alone, which depends on the load at that moment,
+    /// would not reflect the time lost.
     round_trip_max: Duration,
-    /// Its first process has ended or left the node.
+    /// The job's first process has exited or left the node.
     has_left: bool,
 }
 
@@ -210,7 +218,7 @@ impl<'a> Follower<'a> {
                 Ok(()) => tracing::info!(job, "it has come home after {:?}", self.began.elapsed() - now),
                 Err(why) => tracing::info!(job, "it stays on {name}: {why}"),
             }
-            // The time that the move takes is not the job's.
+            // Use the time from before the migration, which is not charged to the job.
             if !self.has_left && !self.has_first() {
                 self.has_left = true;
                 self.note_loss(&done, now);
@@ -225,7 +233,7 @@ impl<'a> Follower<'a> {
         first.is_some_and(|first| Arc::ptr_eq(&first.job_record, &self.sent.job))
     }
 
-    /// The next such job begins at home if this one has been on the node in vain.
+    /// Records that the job's next run should start at home, if this run lost time by running on the node.
     fn note_loss(&self, done: &Done, time: Duration) {
         let lost = done.lost(time, self.round_trip_max);
         let (Some(program), Some(lost)) = (&self.sent.program, lost) else {
@@ -243,7 +251,7 @@ impl<'a> Follower<'a> {
         self.agent.journal.record(events::Kind::Move, job, text);
     }
 
-    /// The job's processes on the node that may come home.
+    /// Returns the job's processes on the node that are allowed to migrate home.
     fn guests(&self) -> Vec<Arc<DeputyEntry>> {
         let mut guests = self.session.all_deputies();
         guests.retain(|guest| {
@@ -253,7 +261,9 @@ impl<'a> Follower<'a> {
         guests
     }
 
-    /// The link's round trip as it is now, which also says how busy the machines are. Zero if it is not known yet, and `None` if the link has none.
+    /// Returns the link's current round-trip time, which includes machine load. The value is capped unless
+    /// the link is known to have high latency, zero if not yet measured, and `None` if the link measures
+    /// none.
     fn look_at_link(&mut self) -> Option<Duration> {
         let status = self.session.writer.status()?;
         let now = self.began.elapsed();
@@ -265,7 +275,7 @@ impl<'a> Follower<'a> {
         }
         let (now, least) = status.round_trip.unwrap_or_default();
         let least = least.saturating_sub(self.late * WAKES);
-        // The first round trips may only seem long.
+        // Early measurements may overestimate the latency.
         let is_sure = self.began.elapsed() > SURE_AFTER || least > 2 * Homeward::ROUND_TRIP_MIN;
         Some(match least >= Homeward::ROUND_TRIP_MIN && is_sure {
             true => now,
@@ -273,9 +283,10 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Adds the CPU time of running guests. Gives the bytes of their memory, and the pids of those that compute now.
+    /// Adds the running guests' CPU time to `done`. Returns their resident memory in bytes and the pids of
+    /// those currently CPU-bound.
     fn look_at_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut Done) -> (u64, Vec<u32>) {
-        // The next time, if there is no answer.
+        // If the query fails, the next sample retries it.
         let mut uses = self.session.node.uses().unwrap_or_default();
         uses.retain(|one| guests.iter().any(|guest| guest.pid == one.pid));
         let now = self.began.elapsed();
@@ -292,7 +303,7 @@ impl<'a> Follower<'a> {
         (resident.fold(0, u64::saturating_add), computing)
     }
 
-    /// Brings these processes of the job home.
+    /// Migrates the given processes of the job home.
     fn bring(
         &mut self,
         mut guests: Vec<Arc<DeputyEntry>>,
@@ -315,7 +326,7 @@ impl<'a> Follower<'a> {
             if index == 1 {
                 std::thread::sleep(round_trip * SHORT_TRIPS);
             }
-            // It has ended, or has come with one with which it shares memory.
+            // The guest has exited, or has migrated with one that shares its memory.
             if !self.session.deputies.contains(guest) {
                 continue;
             }
@@ -341,7 +352,7 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// The guests that make one process after another, and their ancestors.
+/// Returns the guests that fork repeatedly, and their ancestors.
 fn makers(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
     let makes = |guest: &&Arc<DeputyEntry>| lock(&guest.status).made >= MADE_MIN;
     let mut makers: Vec<_> = guests.iter().filter(makes).cloned().collect();
@@ -357,7 +368,7 @@ fn makers(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
 }
 
 impl Job {
-    /// What all of its processes have done. The CPU time is only that of those that have ended.
+    /// Sums the round trips of all the job's processes. The CPU time covers only those that have exited.
     fn done(&self, guests: &[Arc<DeputyEntry>]) -> Done {
         let (mut by_cause, cpu) = self.left();
         for guest in guests {

@@ -1,4 +1,4 @@
-//! What the node asks of home. Executed by the thread that reads the link, in the link's order.
+//! Home's RPC handlers for calls from the node. They run on the thread that reads the link, in link order.
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use super::streams::{Exit, Holder};
 use super::trips::Operation;
 use crate::messages::ToDeputy;
 
-/// A session, as its node sees it.
+/// Implements the `Home` RPC interface for one session.
 pub(super) struct Server<'a> {
-    /// The session.
+    /// The session whose node makes the calls.
     pub session: &'a Arc<Session>,
 }
 
@@ -213,7 +213,7 @@ impl Home for Server<'_> {
     }
 
     fn mark(&self, way: u64, mark: u64) -> Result<(), SessionError> {
-        // Who hears what was sent before this hears of children's ends as well.
+        // A guest that receives the messages sent before this mark must also see earlier child exits.
         self.session.exiting.settle();
         self.pass(way, CircuitEvent::Mark(mark))
     }
@@ -229,7 +229,7 @@ impl Home for Server<'_> {
     fn descriptors(&self, pid: u32, mut changes: Vec<DescriptorChange>) -> Result<(), SessionError> {
         let program = changes.iter().position(|change| change.number == PROGRAM);
         let program = program.map(|place| changes.swap_remove(place).now);
-        // It may have ended meanwhile.
+        // The deputy may have exited meanwhile.
         if let (Some(program), Some(deputy)) = (program, self.session.deputy(pid)) {
             let program = match program {
                 Held::File(node) => self.session.files.way_at_hand(node),
@@ -252,7 +252,7 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Passes on what the node says of a connection that was lent to it.
+    /// Forwards the node's message about a delegated mailbox connection to the coordination thread.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session.journal.pass(CircuitMessage { session, end, event });
@@ -260,7 +260,7 @@ impl Server<'_> {
     }
 }
 
-/// What a node says has to be as long as it can be.
+/// Fails with a protocol violation if a field from the node exceeds `max` bytes.
 fn bounded(what: &str, bytes: &[u8], max: usize) -> Result<(), SessionError> {
     match bytes.len() {
         length if length > max => Err(SessionError::Violation(format!("{what} of {length} bytes"))),
@@ -269,7 +269,7 @@ fn bounded(what: &str, bytes: &[u8], max: usize) -> Result<(), SessionError> {
 }
 
 impl Session {
-    /// The node has started a guest, or says why not.
+    /// Handles the node's reply to a request to start a guest.
     pub(super) fn started(
         &self,
         deputy: &Arc<DeputyEntry>,
@@ -277,7 +277,7 @@ impl Session {
     ) -> Result<(), SessionError> {
         let result = match result {
             Ok(result) => result,
-            // The deputy has been told why.
+            // The session's shutdown reports the reason to the deputy.
             Err(_) if self.is_over() => return Ok(()),
             Err(error) => Err(SpawnError {
                 step: error.to_string(),

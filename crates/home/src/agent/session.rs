@@ -1,9 +1,9 @@
-//! A session: one link to a node, for all jobs on it.
+//! A session: one link to a node, shared by all jobs on that node.
 //!
-//! Several threads read the link in turn: one at a time takes a frame, hands it to a deputy in the link's order, and lets
-//! the next one read; file requests are then served outside the turn, so that several are in progress at once. One
-//! thread, the switchboard, listens to all deputies and writes what they say to the link in the order in which each
-//! said it.
+//! Several threads take turns reading the link. The current reader takes a frame and passes it to a deputy,
+//! which preserves link order. A thread that gets a file request yields the link before serving it, so file
+//! requests run concurrently. One event loop thread reads all deputy channels and forwards each deputy's
+//! messages to the link in order.
 
 mod deputy_table;
 mod end;
@@ -63,50 +63,50 @@ use afield_export::coherence::Coherence;
 use afield_export::files::prefetch::Generosity;
 use afield_export::files::{FileService, status_reply};
 
-/// Why a session ended.
+/// The reason why a session ended.
 #[derive(Debug, Error)]
 pub enum SessionError {
-    /// The link is at its end.
+    /// The link failed or was closed.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// The node says what cannot be.
+    /// The node violated the protocol.
     #[error("protocol violation: {0}")]
     Violation(String),
-    /// A message could not be understood.
+    /// A message could not be decoded.
     #[error("protocol violation: {0}")]
     Wire(#[from] afield_link::wire::WireError),
-    /// A deputy could not be reached.
+    /// Sending to a deputy failed.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// A deputy's channel is not as it should be.
+    /// A deputy's channel failed or carried invalid data.
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    /// The node could not be asked.
+    /// An RPC to the node failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The node has not what is needed.
+    /// The node lacks a required RPC interface.
     #[error("{0}: install the same version on both")]
     Interface(#[from] BindError),
-    /// The kernel refused something.
+    /// A system call failed.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The node has ended it, and says why.
+    /// The node closed the session, for the given reason.
     #[error("{0}")]
     Farewell(String),
-    /// The agent ends.
+    /// The agent is shutting down.
     #[error("the agent was stopped")]
     Stopped,
-    /// Its connection is lost, and nobody is there to go on with it.
+    /// The connection was lost, and the session has no guests worth resuming it for.
     #[error("no contact")]
     Abandoned,
-    /// Nobody has needed it for long.
+    /// The session reached its idle timeout.
     #[error("it was idle")]
     Idle,
 }
 
 impl SessionError {
-    /// Whether it only says that nothing can be sent any more. What the node has said before is still to be read, such as that a
-    /// guest has ended: only who reads knows when the session is over, and why.
+    /// Returns whether the error only means that sending has failed. Earlier frames from the node, such as a
+    /// guest's exit, must still be read, so only the reader decides when and why the session ends.
     fn is_of_sending(&self) -> bool {
         matches!(
             self,
@@ -137,14 +137,14 @@ impl From<rustix::io::Errno> for SessionError {
     }
 }
 
-/// What home has of a node that it has started itself.
+/// Home's resources for an embedded node that it has started.
 #[derive(Debug)]
 pub struct Embedded {
-    /// Its process.
+    /// Pid of the embedded node.
     pub pid: u32,
-    /// The memory that it shares.
+    /// Memory shared with the embedded node.
     pub area: Option<OwnedFd>,
-    /// Where it gets connections.
+    /// Channel that passes connection descriptors to the embedded node.
     pub fd_channel: FdChannel,
 }
 
@@ -153,69 +153,70 @@ pub struct Embedded {
 /// Each part synchronizes its own state. The methods here coordinate several parts.
 #[derive(Debug)]
 pub struct Session {
-    /// The node's name as the user gave it first.
+    /// The node's name as the user first gave it.
     pub name: String,
-    /// The agent's directory.
+    /// The agent's runtime directory.
     pub runtime: RuntimeDir,
-    /// What the node said of itself.
+    /// The node's handshake message.
     pub welcome: Welcome,
-    /// The node's process, if it is embedded.
+    /// Pid of the node, if it is embedded.
     pub embedded_pid: Option<u32>,
-    /// The memory that an embedded node shares.
+    /// Memory shared with the node, if it is embedded.
     pub area: Option<OwnedFd>,
-    /// To the node.
+    /// Writes frames to the node.
     pub writer: Writer,
-    /// Calls of both sides.
+    /// The RPC endpoint for calls in both directions.
     pub(super) calls: Arc<Endpoint<Writer>>,
-    /// What the node can be asked to do.
+    /// RPC client for the node's interface.
     pub node: NodeClient<Remote<Writer>>,
     pub turns: Turns,
     mounts: AnnouncedMounts,
-    /// Home's files.
+    /// The service that exports home's files to the node.
     pub files: FileService,
     pub(super) poller: Poller,
     pub(super) deputies: DeputyTable,
     pub(super) pending: PendingRequests,
-    /// Tells it from others.
+    /// Unique number of this session within the agent.
     pub(super) number: u64,
-    /// What has come of the memory of guests that leave.
+    /// Memory chunks received for guests that are migrating away.
     pub(super) memory: Memories,
-    /// Home objects that guests pass to each other.
+    /// Descriptors held at home that guests pass to each other.
     pub(super) shared: SharedObjects,
-    /// Connections that guests use without asking.
+    /// Read-ahead and write-behind state of the streams that guests use without round trips.
     pub(super) streams: Arc<Streams>,
     pub(super) stand_ins: StandIns,
-    /// What the node keeps of answers about processes.
+    /// Watches the parent pids, resource limits and host names that the node has cached.
     pub(super) facts: Arc<Facts>,
-    /// Files of programs that guests execute.
+    /// Write protection for the executables of running guests.
     pub(super) executed: Programs,
-    /// Deputies whose guests have ended.
+    /// Deputies that have yet to exit after their guests.
     pub(super) exiting: Exiting,
-    /// Deputies whose guests are still to be forked.
+    /// Deputies pre-forked for future guests.
     pub(super) spares: Spares,
-    /// Locks that guests have dropped, and deputies are about to.
+    /// Record locks that guests have released and their deputies have yet to release.
     pub(super) unlocks: Unlocks,
     pub(super) killed: KilledDeputies,
     pub(super) ended_jobs: EndedJobs,
-    /// What happens to its processes.
+    /// Queue of process events for the event log.
     pub(super) journal: Arc<Journal>,
     load_cache: LoadCache,
-    /// Whether the node can be reached.
+    /// Tracks whether the node is reachable.
     pub(super) contact: Contact,
-    /// Who has it.
+    /// The agent that owns this session.
     pub(super) agent: OnceLock<Weak<Agent>>,
     end_state: EndState,
     pub(super) serving: ActiveFileRequests,
 }
 
-/// What the next session's number is.
+/// The next session number to assign.
 static SESSION_NEXT: AtomicU64 = AtomicU64::new(1);
 
-/// What the next home object's handle is. No two sessions have the same: a guest that is moved keeps its own.
+/// The next handle to assign to a descriptor held at home. Handles are unique across sessions, so that a
+/// migrating guest keeps its own.
 static HANDLE_NEXT: AtomicU64 = AtomicU64::new(1);
 
 impl Session {
-    /// A session on a link whose first words have been exchanged.
+    /// Creates a session on a link whose handshake is complete.
     pub fn new(
         name: String,
         runtime: RuntimeDir,
@@ -237,10 +238,10 @@ impl Session {
             &welcome.interfaces,
         )?;
         let poller = Poller::new()?;
-        // On this machine, everything is at hand already.
+        // An embedded node needs no content store, since the files are local.
         let tells_contents = welcome.keeps_contents && embedded.is_none();
         if embedded.is_none() {
-            // There contents come in frames.
+            // For a remote node, file contents travel in frames, whose buffers are worth reusing.
             afield_link::sys::keep_freed_memory();
         }
         let siblings = generosity != Generosity::NONE;
@@ -276,7 +277,7 @@ impl Session {
         }));
         if let Some(session) = files.coherence() {
             let teller = writer.clone();
-            // Errors show where frames are written.
+            // Errors surface on the next regular frame write.
             session.set_teller(move || drop(teller.write_ahead()));
         }
         Ok(Self {
@@ -359,7 +360,7 @@ impl Session {
         }
         match self.begin_ahead(&request.spawn) {
             Ok(program) => lock(&entry.status).program = program,
-            // Why, this job is told like all others: once it is registered, or as it is.
+            // The job learns the reason like any other, during or after its registration.
             Err(error) => self.end(&error),
         }
         entry.tell(0, &ToDeputy::Accepted { handle_first }, None)?;
@@ -392,7 +393,8 @@ impl Session {
             }
             other => {
                 other?;
-                // It may have died since it was registered, and the news have gone ahead of the guest.
+                // The deputy may have died since it was registered, and that kill may have reached the node
+                // before the guest existed.
                 if !self.deputies.contains(&entry) {
                     self.node.kill(pid)?;
                 }
@@ -415,12 +417,12 @@ impl Session {
         self.load_cache.get_or_fetch(|| self.node.load())
     }
 
-    /// Numbers for handles; the first of them.
+    /// Allocates `count` consecutive handles and returns the first.
     pub fn new_handles(&self, count: u64) -> u64 {
         HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
     }
 
-    /// Adds a deputy; if the session is over, why.
+    /// Adds a deputy to the session. If the session has ended, returns the reason instead.
     pub fn register(&self, entry: &Arc<DeputyEntry>) -> Result<Option<String>, SessionError> {
         let old = {
             let mut deputies = self.deputies.lock();
@@ -439,7 +441,7 @@ impl Session {
         };
         entry.set_listener(self.number);
         if let Some(old) = old {
-            // The pid was given out again before the end of its last owner's channel was seen.
+            // The pid was reused before EOF was seen on its previous owner's channel.
             self.poller.remove(&old);
             self.bury(&old)?;
         }
@@ -451,7 +453,8 @@ impl Session {
         Ok(None)
     }
 
-    /// A guest comes from another node, and its deputy with it; if the session is over, why.
+    /// Takes over the deputy of a guest that arrives from another node. If the session has ended, returns the
+    /// reason instead.
     pub(super) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Option<String> {
         let mut deputies = self.deputies.lock();
         if let Some(reason) = self.end_state.reason() {
@@ -459,7 +462,7 @@ impl Session {
         }
         deputies.insert(entry);
         self.streams.joined(entry);
-        // Ahead of all that it does there.
+        // Log the migration before anything that the guest does on this node.
         self.journal
             .record(events::Kind::Move, entry.pid, format!("to {}", self.name));
         drop(deputies);
@@ -467,13 +470,13 @@ impl Session {
         None
     }
 
-    /// A guest has gone to another node.
+    /// Removes the deputy of a guest that has migrated to another node.
     pub(super) fn let_go(&self, entry: &DeputyEntry) {
         self.deputies.lock().remove(entry.pid);
         self.streams.left(entry.pid);
     }
 
-    /// Takes a deputy out.
+    /// Removes a deputy from the session by pid.
     pub fn unregister(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let entry = self.take_out(&mut self.deputies.lock(), pid)?;
         self.files.end_start(pid);
@@ -481,7 +484,8 @@ impl Session {
         Some(entry)
     }
 
-    /// Takes out a deputy whose channel has ended; not one that has its pid now (the same process, trying again).
+    /// Removes a deputy whose channel has closed, but not a newer entry with the same pid (the same process,
+    /// retrying).
     pub fn unregister_this(&self, entry: &Arc<DeputyEntry>) {
         {
             let mut deputies = self.deputies.lock();
@@ -506,17 +510,17 @@ impl Session {
         Some(entry)
     }
 
-    /// The deputy of a pid.
+    /// Returns the deputy with this pid, even if its guest is still migrating to this node.
     pub fn deputy(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         self.deputies.get(pid)
     }
 
-    /// All deputies.
+    /// Returns all registered deputies.
     pub fn all_deputies(&self) -> Vec<Arc<DeputyEntry>> {
         self.deputies.all()
     }
 
-    /// For `afield ps`.
+    /// Lists the session's processes for `afield ps`.
     pub fn processes(&self) -> Vec<Process> {
         self.all_deputies()
             .iter()
@@ -538,7 +542,7 @@ impl Session {
             .collect()
     }
 
-    /// For `afield ps --links`.
+    /// Returns the link's status for `afield ps --links`.
     pub fn link(&self) -> Link {
         Link {
             node: self.name.clone(),
@@ -557,7 +561,7 @@ impl Session {
         }
     }
 
-    /// Gives a deputy a frame; what its socket does not take now goes when it can.
+    /// Sends a frame to a deputy, queueing whatever its socket cannot accept yet.
     pub fn deliver(
         &self,
         entry: &DeputyEntry,
@@ -572,7 +576,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gives a deputy a message.
+    /// Sends a control message to a deputy.
     pub fn tell(
         &self,
         entry: &DeputyEntry,
@@ -587,9 +591,9 @@ impl Session {
         Ok(())
     }
 
-    /// A deputy is no more: the guest follows, and what it had asked is answered.
+    /// Cleans up after a dead deputy: kills its guest and fails its outstanding requests.
     pub fn bury(&self, entry: &Arc<DeputyEntry>) -> Result<(), SessionError> {
-        // It may have been told to take back a fork, and not have come to it.
+        // The deputy may have died before it could undo a cancelled fork.
         for child in self.all_deputies() {
             if child.parent == Some(entry.pid) && lock(&child.status).hidden {
                 self.unregister(child.pid);
@@ -618,7 +622,7 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a call in a deputy's place.
+    /// Replies to a system call with `errno` on behalf of a deputy.
     pub fn fail_call(&self, id: u64, errno: i32) -> Result<(), SessionError> {
         let head = CallReply {
             result: (-i64::from(errno)).into(),
@@ -627,7 +631,7 @@ impl Session {
         Ok(self.writer.write_frame(Kind::CallReply, id, &[head.as_bytes()])?)
     }
 
-    /// Answers an operation in a deputy's place.
+    /// Replies to a handle operation with `errno` on behalf of a deputy.
     pub fn fail_operation(&self, id: u64, errno: i32) -> Result<(), SessionError> {
         let head = HandleReply {
             result: (-i64::from(errno)).into(),
@@ -641,7 +645,7 @@ impl Session {
             .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
     }
 
-    /// Answers an operation that the agent has executed itself.
+    /// Reports success for a handle operation that the agent has executed itself.
     pub fn complete_operation(&self, id: u64) -> Result<(), SessionError> {
         self.fail_operation(id, 0)
     }
@@ -652,19 +656,19 @@ impl Session {
         Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)
     }
 
-    /// What users are told when the session ends.
+    /// Formats the message shown to users when the session ends.
     pub fn gone(&self, why: &str) -> String {
         format!("node {} is gone: {why}", self.name)
     }
 
-    /// Why it has ended, for users.
+    /// Returns a user-readable reason why the session ended.
     pub fn why_over(&self) -> String {
         let why = self.end_state.reason().map(|reason| reason.why);
         self.gone(&why.unwrap_or_default())
     }
 
-    /// Ends the session, once: the link is closed, and the switchboard sees to the rest. Not if nothing more can be sent: then
-    /// those who read the link come to its end.
+    /// Ends the session unless it has already ended: closes the link and leaves the cleanup to the event
+    /// loop. Send failures are ignored, because the readers will reach the end of the link.
     pub fn end(&self, error: &SessionError) {
         if error.is_of_sending() {
             return;
@@ -682,7 +686,7 @@ impl Session {
         self.poller.wake();
     }
 
-    /// Tells a deputy that its guest is gone, or will never be.
+    /// Notifies a deputy of an ended session that its guest is gone or will never start.
     pub(super) fn dismiss(&self, entry: &DeputyEntry) {
         let Some(EndReason { why, stopped }) = self.end_state.reason() else {
             return;
@@ -694,14 +698,14 @@ impl Session {
         };
         let text = self.gone(&why);
         let message = match stopped && !started {
-            // It is not to try again.
+            // `Refused` keeps the deputy from retrying.
             true => ToDeputy::Refused(text),
             false => ToDeputy::Gone(text),
         };
         let _ = self.tell(entry, 0, &message, None);
     }
 
-    /// Whether it has ended.
+    /// Returns whether the session has ended.
     pub fn is_over(&self) -> bool {
         self.end_state.is_set()
     }

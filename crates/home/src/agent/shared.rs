@@ -1,7 +1,8 @@
-//! Home objects that guests pass to each other.
+//! Descriptors held at home that guests pass to each other.
 //!
-//! A descriptor goes from guest to guest over a socket of the node's, which home knows nothing of. The sender's deputy gives
-//! the agent a copy of the object before the message is sent, and the agent gives one to every deputy whose guest uses it.
+//! Guests can pass a descriptor over a node-local socket that home cannot see. Before the message is sent,
+//! the sender's deputy gives the agent a duplicate, and the agent passes a duplicate to each deputy whose
+//! guest uses it.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -13,22 +14,22 @@ use super::session::{Outstanding, Session, SessionError};
 use super::streams::Holder;
 use crate::messages::ToDeputy;
 
-/// Most objects kept for one node.
+/// Maximum number of shared descriptors per node.
 const OBJECTS_MAX: usize = 16384;
 
-/// The copies, by handle.
+/// The agent's duplicates of descriptors passed between guests, by handle.
 #[derive(Debug, Default)]
 pub struct SharedObjects {
     objects: Mutex<HashMap<u64, OwnedFd>>,
 }
 
 impl SharedObjects {
-    /// Whether there are none, which is the common case.
+    /// Returns whether no descriptors are shared, which is the common case.
     pub fn is_empty(&self) -> bool {
         lock(&self.objects).is_empty()
     }
 
-    /// No guest has it any more.
+    /// Closes the duplicate of a handle that no guest holds any longer.
     pub fn remove(&self, handle: u64) {
         lock(&self.objects).remove(&handle);
     }
@@ -39,7 +40,7 @@ impl SharedObjects {
 }
 
 impl Session {
-    /// A guest is about to pass the object on.
+    /// Obtains a duplicate from the deputy for a handle that its guest is about to pass on.
     pub(super) fn share(&self, deputy: &Arc<DeputyEntry>, id: u64, handle: u64) -> Result<(), SessionError> {
         {
             let objects = lock(&self.shared.objects);
@@ -58,7 +59,7 @@ impl Session {
         self.tell(deputy, id, &ToDeputy::Share { handle }, None)
     }
 
-    /// The deputy's copy has come.
+    /// Stores the duplicate descriptor that a deputy has sent for sharing.
     pub(super) fn keep_shared(
         &self,
         deputy: &Arc<DeputyEntry>,
@@ -68,7 +69,7 @@ impl Session {
     ) -> Result<(), SessionError> {
         let handle = self.pending.with(id, |what| match what {
             Some(Outstanding::Share(of, handle)) if Arc::ptr_eq(of, deputy) => Some(Some(*handle)),
-            // It is closed.
+            // The requested stream has been closed.
             Some(Outstanding::Stream(of, _)) if Arc::ptr_eq(of, deputy) => Some(None),
             _ => None,
         });
@@ -95,7 +96,7 @@ impl Session {
         }
     }
 
-    /// Gives the deputy the object, if it is a shared one and the deputy has not got it yet.
+    /// Sends a deputy the descriptor for `handle`, if the handle is shared and the deputy lacks it.
     pub(super) fn lend(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
         if lock(&deputy.status).lent.contains(&handle) {
             return Ok(());

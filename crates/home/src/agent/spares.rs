@@ -1,13 +1,15 @@
-//! Forks prepared in advance, for guests that are far from home.
+//! Pre-forked deputies for guests on high-latency nodes.
 //!
-//! Home's kernel chooses the pid of a guest's child, so each fork would cost a round trip. Once a guest on a far node has forked, its deputy makes
-//! *spares*: deputies for the next children (`deputy::spares`). Home tells the node their pids. The node forks with them without asking, and reports it
-//! ([`Home::forked`]). A spare has spares as well, since a subshell often forks before home could know that it exists.
+//! Home's kernel chooses the pid of a guest's child, so each fork would cost a round trip. Once such a guest
+//! has forked, its deputy therefore creates *spares*: deputies for future children (`deputy::spares`). Home
+//! sends their pids to the node, which forks without asking and reports it afterwards ([`Home::forked`]).
+//! Spares have spares of their own, since a subshell often forks before home could know that it exists.
 //!
-//! Only the node decides whether a spare is used, so there is no race: home asks for spares back, and the node returns those that it has not used.
-//! Home ends spares by itself only while their guest waits for a call or is stopped, and tells the node ahead of the call's answer. It does so for calls
-//! that would see a child too many, and for those that change later children in a way that a spare cannot follow. The node uses no spares for guests
-//! with several threads, so nobody forks meanwhile.
+//! Only the node decides whether a spare is used, so there is no race: home recalls spares, and the node
+//! returns the unused ones. Home terminates spares unilaterally only while their guest is stopped or blocked
+//! in a forwarded call, and notifies the node before the call's reply. It does so for calls that would notice
+//! an extra child, and for calls that change inherited state in a way that a spare cannot follow. The node
+//! uses no spares for multithreaded guests, so no other thread can fork meanwhile.
 //!
 //! [`Home::forked`]: afield_link::control::Home::forked
 
@@ -26,70 +28,74 @@ use super::requests::changes_rights;
 use super::session::{Session, SessionError};
 use crate::messages::ToDeputy;
 
-/// A shorter round trip costs less than processes that may not be needed.
+/// Minimum round-trip time for pre-forking. Below it, a round trip is cheaper than processes that may go
+/// unused.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 
-/// Round trips to measure before a node counts as far: on a busy machine the first ones are long.
+/// Number of latency samples required before pre-forking, since the first ones are inflated on a busy
+/// machine.
 const ROUND_TRIPS_MIN: u64 = 10;
 
-/// Spares of a guest at first.
+/// Initial number of pre-forked deputies per guest.
 const WINDOW: u32 = 2;
 
-/// Most spares of a guest.
+/// Maximum number of pre-forked deputies per guest.
 const WINDOW_MAX: u32 = 8;
 
-/// Generations of spares below a guest's own: a spare has one spare itself.
+/// Maximum generations of pre-forked deputies below a guest's own. Each has at most one child.
 const DEPTH_MAX: usize = 2;
 
-/// Most spares of a session.
+/// Maximum number of pre-forked deputies per session.
 const SPARES_MAX: usize = 64;
 
-/// Spares that no fork has used for so long are ended.
+/// Time after which unused pre-forked deputies are terminated.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// The spares of a session.
+/// A session's pre-forked deputies.
 #[derive(Debug, Default)]
 pub struct Spares {
     by_pid: Mutex<HashMap<u32, Spare>>,
-    /// The next spare's [number](Spare::number).
+    /// The [sequence number](Spare::number) of the next pre-forked deputy.
     numbers: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Spare {
     deputy: Arc<DeputyEntry>,
-    /// The node uses the spares of one owner in this order.
+    /// Sequence number. The node uses a parent's pre-forked deputies in this order.
     number: u64,
-    /// When it was made, or asked for last.
+    /// Time at which the deputy was pre-forked or last recalled.
     since: Instant,
 }
 
-/// The state of a deputy that has spares.
+/// The pre-forking state of a parent deputy.
 #[derive(Debug, Default)]
 pub struct Owner {
-    /// Counts how often its spares were ended. A spare of an earlier round is not used any more.
+    /// Generation, incremented whenever the pre-forked deputies are terminated. Deputies from older
+    /// generations are not used.
     round: u64,
-    /// Spares that were asked for and are not there yet.
+    /// Number of pre-forked deputies requested but not yet created.
     asked: u32,
-    /// Spares that it is to have; 0 before its first fork.
+    /// Target number of pre-forked deputies; 0 before the first fork.
     window: u32,
-    /// When home was asked for a fork last.
+    /// Time of the last fork that needed a round trip to home.
     asked_last: Option<Instant>,
-    /// One of its children or siblings has forked without a spare: all of its spares are to have one, not only the first.
+    /// Every pre-forked deputy, not only the first, gets one of its own, because a child or sibling had to
+    /// fork without one.
     deep: bool,
-    /// It gets no more.
+    /// Pre-forking is disabled for this process.
     never: bool,
 }
 
 impl Owner {
-    /// For a child of a process in this state.
+    /// Inherits the pre-forking flags of the parent process.
     pub fn inherit(&mut self, parents: &Self) {
         self.never |= parents.never;
         self.deep |= parents.deep;
     }
 }
 
-/// Takes out the spares of a process, and the spares of those.
+/// Removes and returns a process's pre-forked deputies, recursively.
 fn take_all_of(spares: &mut HashMap<u32, Spare>, owner: u32) -> Vec<Spare> {
     let mut taken: Vec<Spare> = Vec::new();
     let mut owners = vec![owner];
@@ -103,14 +109,15 @@ fn take_all_of(spares: &mut HashMap<u32, Spare>, owner: u32) -> Vec<Spare> {
     taken
 }
 
-/// How many spares a process is away from a guest: 0 for a guest.
+/// Returns how many generations a pre-forked deputy is below its guest; 0 for a guest.
 fn depth_of(spares: &HashMap<u32, Spare>, pid: u32) -> usize {
     let parent = |pid: &u32| spares.get(pid).and_then(|spare| spare.deputy.parent);
     std::iter::successors(Some(pid), parent).count() - 1
 }
 
 impl Session {
-    /// A guest waits for a fork because it had no spare left. False if it forks too seldom to need any.
+    /// Records a fork for which no pre-forked deputy was available. Returns `false` if the guest forks too
+    /// rarely to need any.
     pub(super) fn lacks_spare(&self, owner: &DeputyEntry) -> bool {
         let (is_first, is_frequent) = {
             let status = &mut *lock(&owner.status);
@@ -126,7 +133,7 @@ impl Session {
         is_frequent
     }
 
-    /// Asks for spares of a guest that has forked, if its node is far.
+    /// Requests pre-forked deputies for a guest that has forked, if its node has high latency.
     pub(super) fn want_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
         let link = self.writer.status();
         let is_far = link.is_some_and(|link| {
@@ -139,7 +146,7 @@ impl Session {
         }
     }
 
-    /// Asks for spares of a guest.
+    /// Requests pre-forked deputies for a guest, regardless of latency.
     pub(super) fn prepare_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
         self.ask_for_spares(&lock(&self.spares.by_pid), owner)
     }
@@ -180,7 +187,7 @@ impl Session {
         Ok(())
     }
 
-    /// A deputy, or a spare, has made a spare.
+    /// Registers a deputy that `owner`, which may itself be a spare, has pre-forked.
     pub(super) fn spare_made(
         &self,
         owner: &Arc<DeputyEntry>,
@@ -191,7 +198,7 @@ impl Session {
         let mut spares = lock(&self.spares.by_pid);
         {
             let mut status = lock(&owner.status);
-            // Its maker was told to end it.
+            // The parent has already been asked to terminate this generation.
             if status.spares.round != round {
                 return Ok(());
             }
@@ -220,14 +227,14 @@ impl Session {
         self.ask_for_spares(&spares, owner)
     }
 
-    /// The node has forked with a spare.
+    /// Activates a pre-forked deputy whose pid the node has used for a fork.
     pub(super) fn forked_ahead(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
         let spare = {
             let mut spares = lock(&self.spares.by_pid);
             match spares.get(&pid) {
                 Some(spare) if spare.deputy.parent == Some(parent) => spares.remove(&pid),
                 Some(_) => None,
-                // Somebody may have ended it, or its parent.
+                // The spare or its parent may have been killed.
                 None if self.deputy(pid).is_none() => return Ok(self.node.kill(pid)?),
                 None => None,
             }
@@ -241,12 +248,12 @@ impl Session {
             return Ok(self.node.kill(pid)?);
         };
         let child = spare.deputy;
-        // The switchboard hears it as a guest's deputy from now on.
+        // The channel is added to the event loop again as that of a regular deputy.
         self.poller.remove(&child);
         child.begin();
         self.streams.forked_at_once(parent.pid, pid);
         self.enter_child(&parent, &child)?;
-        // It hears this before anything that is for the guest, and before signals that come from now on.
+        // `Begin` must reach the deputy before any request for the guest and before any later signal.
         self.tell(&child, 0, &ToDeputy::Begin, None)?;
         self.exiting.is_settling(parent.pid, pid);
         self.tell(&parent, 0, &ToDeputy::Activate { pid }, None)?;
@@ -254,7 +261,8 @@ impl Session {
         self.want_spares(&child)
     }
 
-    /// The node gives a spare back. False if there is no such spare.
+    /// Terminates a pre-forked deputy that the node returns unused. Returns `false` if there is no such
+    /// deputy.
     pub(super) fn give_back_spare(&self, parent: u32, pid: u32) -> Result<bool, SessionError> {
         let mut spares = lock(&self.spares.by_pid);
         if spares
@@ -273,7 +281,7 @@ impl Session {
         Ok(true)
     }
 
-    /// Ends the spares of a guest that waits for home or is stopped.
+    /// Terminates the pre-forked deputies of a guest that is stopped or waiting for home.
     pub(super) fn end_spares(&self, owner: &DeputyEntry) -> Result<(), SessionError> {
         let mut spares = lock(&self.spares.by_pid);
         let own = take_all_of(&mut spares, owner.pid);
@@ -289,17 +297,17 @@ impl Session {
         self.tell(owner, 0, &ToDeputy::EndSpares, None)
     }
 
-    /// The same if the guest's call requires it.
+    /// Terminates a guest's pre-forked deputies if they would conflict with its system call.
     pub(super) fn end_spares_for(&self, deputy: &DeputyEntry, call: &CallHeader) -> Result<(), SessionError> {
         let [first, second, third] = [0, 1, 2].map(|index: usize| call.arguments[index].get());
         let counted = u64::from(libc::RLIMIT_NPROC);
         match call.number.get() {
             // The guest would wait for its spares.
             nr::WAIT4 | nr::WAITID => {}
-            // Spares would stay in the old session, or keep the old rights.
+            // Spares would stay in the old session or retain the old credentials.
             nr::SETSID | nr::VHANGUP | nr::CHROOT | nr::PERSONALITY => {}
             number if changes_rights(number) => {}
-            // Spares count for the limit.
+            // Spares count toward `RLIMIT_NPROC`.
             number
                 if number == nr::SETRLIMIT && first == counted
                     || number == nr::PRLIMIT64 && second == counted && third != 0 =>
@@ -312,7 +320,7 @@ impl Session {
         self.end_spares(deputy)
     }
 
-    /// The same for an operation on an object.
+    /// Terminates a guest's pre-forked deputies if an ioctl changes its controlling terminal.
     pub(super) fn end_spares_for_operation(
         &self,
         deputy: &DeputyEntry,
@@ -326,7 +334,7 @@ impl Session {
         }
     }
 
-    /// Forgets the spares of a deputy that has ended or is about to: they end by themselves.
+    /// Forgets the pre-forked children of a deputy that is exiting or has exited. They exit on their own.
     pub(super) fn forget_spares_of(&self, pid: u32) -> Result<(), SessionError> {
         self.forget_spares(&mut lock(&self.spares.by_pid), pid)
     }
@@ -338,13 +346,14 @@ impl Session {
         }
     }
 
-    /// The spare of this pid.
+    /// Returns the pre-forked deputy with this pid.
     pub(super) fn spare(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let spares = lock(&self.spares.by_pid);
         spares.get(&pid).map(|spare| Arc::clone(&spare.deputy))
     }
 
-    /// Whether a deputy whose channel has ended was a spare. If the node has used it meanwhile, its guest ends.
+    /// Returns whether a deputy whose channel has closed was pre-forked and unassigned. If the node has used
+    /// it meanwhile, that guest is killed.
     pub(super) fn has_lost_spare(&self, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
         let is_one = self
             .spare(deputy.pid)
@@ -356,12 +365,12 @@ impl Session {
         Ok(is_one)
     }
 
-    /// Asks for spares back that were not used for long.
+    /// Recalls pre-forked deputies that have been unused for `IDLE_MAX`.
     pub(super) fn recall_idle_spares(&self) -> Result<(), SessionError> {
         self.recall_spares(IDLE_MAX)
     }
 
-    /// Asks for the spares back of guests that have used none for so long.
+    /// Recalls the pre-forked deputies of guests that have used none for `idle`.
     fn recall_spares(&self, idle: Duration) -> Result<(), SessionError> {
         let mut spares = lock(&self.spares.by_pid);
         let mut owners: HashMap<u32, bool> = HashMap::new();

@@ -1,4 +1,4 @@
-//! What the supervisor of a job that is spread hears: how nodes are, and what its programs have used there.
+//! Reports node status and programs' resource usage to the supervisor of a `--spread` job.
 
 use std::collections::HashSet;
 use std::os::fd::AsFd;
@@ -22,28 +22,28 @@ use crate::place::Place;
 use crate::proc;
 use crate::spread::parent;
 
-/// Between two looks at sessions.
+/// Interval between checks of a session's state.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Between two looks at a node's load.
+/// Interval between queries of a node's load.
 const LOAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// Before a node that could not be used is tried again; then twice as long each time.
+/// Initial delay before retrying an unusable node. It doubles with each attempt.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 
-/// Longest time before that.
+/// Maximum delay before retrying an unusable node.
 const PAUSE_LAST: Duration = Duration::from_secs(60);
 
-/// Most nodes of one supervisor.
+/// Maximum number of nodes per supervisor.
 const NODES_MAX: usize = 256;
 
-/// Processes between a supervisor and one of its job's.
+/// Maximum number of ancestors searched for a process's supervisor.
 const ANCESTORS_MAX: usize = 256;
 
-/// Bytes that may wait for a supervisor, which may be stopped. More is dropped.
+/// Maximum number of bytes queued for a supervisor, which may be stopped. Further messages are dropped.
 const PENDING_MAX: usize = 256 << 10;
 
-/// The supervisor of a job that is spread.
+/// The agent's connection to the supervisor of a `--spread` job.
 #[derive(Debug)]
 pub struct Supervisor {
     socket: UnixStream,
@@ -51,7 +51,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Tells it something, and never waits for it.
+    /// Sends the supervisor a message without blocking.
     fn tell(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
         let mut outgoing = lock(&self.outgoing);
         if outgoing.pending_bytes() > PENDING_MAX {
@@ -66,7 +66,7 @@ impl Supervisor {
         )
     }
 
-    /// Tells it what a program has used that is about to end.
+    /// Reports an exiting program's resource usage to the supervisor.
     pub fn tell_used(&self, deputy: &DeputyEntry, usage: &Usage) {
         let home = lock(&deputy.tally)
             .by_cause()
@@ -80,7 +80,7 @@ impl Supervisor {
             home_bytes: home.bytes,
             executes: deputy.job_record.executes(),
         };
-        // It has ended, or will learn the less.
+        // On error, the supervisor has exited or merely misses one sample.
         let _ = self.tell(&ToSupervisor::Used(used));
     }
 
@@ -102,12 +102,12 @@ impl Supervisor {
         let _ = self.tell(&ToSupervisor::Shares(pid));
     }
 
-    /// Tells it that a program has come home.
+    /// Notifies the supervisor that a program has migrated home.
     pub fn tell_returned(&self, pid: u32) {
         let _ = self.tell(&ToSupervisor::Returned(pid));
     }
 
-    /// What its programs on a node have used so far.
+    /// Returns the CPU time so far of each of the supervisor's programs on a node.
     fn computing(&self, session: &Session) -> Vec<(u32, Duration)> {
         let is_its = |deputy: &Arc<DeputyEntry>| {
             let supervisor = deputy.job_record.supervisor.as_deref();
@@ -118,21 +118,21 @@ impl Supervisor {
         if its.is_empty() {
             return Vec::new();
         }
-        // The next time, if there is no answer.
+        // If the query fails, the next poll retries it.
         let uses = session.node.uses().unwrap_or_default().into_iter();
         uses.filter(|guest| its.contains(&guest.pid))
             .map(|guest| (guest.pid, Duration::from_nanos(guest.cpu_ns)))
             .collect()
     }
 
-    /// Waits until something is the case. False: the supervisor has gone.
+    /// Polls until `is_so` holds. Returns `false` if the supervisor disconnects first.
     fn wait(&self, is_so: impl Fn() -> bool) -> bool {
         let limit = Timespec {
             tv_sec: 0,
             tv_nsec: LOOK.subsec_nanos().into(),
         };
         while !is_so() {
-            // It says nothing more: whatever there is to read is the end.
+            // The supervisor sends no more data, so a readable socket means EOF.
             let mut polls = [PollFd::new(&self.socket, PollFlags::IN)];
             if !matches!(
                 poll(&mut polls, Some(&limit)),
@@ -165,7 +165,7 @@ impl Requester for NodeRequest {
 }
 
 impl Agent {
-    /// Keeps sessions with these nodes and says how they are, until the supervisor closes the connection.
+    /// Maintains sessions with `nodes` and reports their status until the supervisor disconnects.
     pub(super) fn spread(
         self: &Arc<Self>,
         pid: u32,
@@ -186,7 +186,7 @@ impl Agent {
             for (index, (place, name)) in nodes.iter().take(NODES_MAX).enumerate() {
                 let supervisor = &supervisor;
                 let watch = move || self.watch_node(supervisor, index as u32, place, name, environment);
-                // Without a thread the node is not used.
+                // If the thread cannot be spawned, the node is not used.
                 let _ = std::thread::Builder::new()
                     .stack_size(super::listener::STACK_BYTES)
                     .spawn_scoped(scope, watch);
@@ -236,7 +236,8 @@ impl Agent {
         None
     }
 
-    /// The process that its user means by a pid. A shell knows a job by its first process or, if that has one, by the supervisor that is its parent.
+    /// Resolves a pid given by the user. A shell knows a supervised job by its supervisor's pid, which is
+    /// mapped to the job's first process.
     pub(super) fn meant(&self, pid: u32) -> u32 {
         let program = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
         if program(&pid.to_string()) != program("self") {
@@ -264,7 +265,7 @@ impl Agent {
         let mut pause = PAUSE_FIRST;
         loop {
             let began = Instant::now();
-            // It does not go while the job may need it.
+            // Prevent the node's idle shutdown while the job may need it.
             let _held = self.instances.hold(place);
             let request = Arc::new(NodeRequest {
                 supervisor: Arc::clone(supervisor),
@@ -273,7 +274,7 @@ impl Agent {
             let why = match self.session(place, 0, name, environment, Some(request)) {
                 Err(error) => error.to_string(),
                 Ok(session) => {
-                    // Its load takes a moment to be known.
+                    // The first report omits the load, which takes a moment to obtain.
                     let mut load = None;
                     while !session.is_over() {
                         let node = Capacity {
@@ -293,7 +294,7 @@ impl Agent {
                         {
                             return;
                         }
-                        // A node that does not answer is as it was, or the session is over.
+                        // If the node does not reply, reuse its last load. The loop detects an ended session.
                         load = session.load().ok().or(load);
                         let computing = supervisor.computing(&session);
                         if !computing.is_empty()

@@ -1,6 +1,7 @@
-//! Descriptors that are on their way from one guest to another, and keep the receiver from moving.
+//! Blocks the migration of a guest while descriptors from another guest may be in flight to it.
 //!
-//! The node keeps such a descriptor, and only a stand-in travels through home's socket. Received anywhere else, a stand-in is an empty memory file.
+//! The node retains such a descriptor, and only a placeholder travels through home's socket. Received
+//! anywhere else, the placeholder is an empty memfd.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +10,14 @@ use afield_link::message::{self, Passed};
 use afield_link::moving::Refusal;
 use afield_link::wire::WireError;
 
-/// Whether stand-ins of a session may wait in sockets.
+/// Tracks whether placeholders for a node's descriptors may be queued in sockets at home.
 #[derive(Debug, Default)]
 pub(super) struct StandIns {
     were_sent: AtomicBool,
 }
 
 impl StandIns {
-    /// A guest sends these messages.
+    /// Checks a guest's outgoing messages for placeholder descriptors.
     pub(super) fn note(&self, data: &[u8]) -> Result<(), WireError> {
         let (_, objects) = message::decode_outgoing(data)?;
         if objects.iter().any(|object| matches!(object, Passed::InFlight(_))) {
@@ -25,7 +26,8 @@ impl StandIns {
         Ok(())
     }
 
-    /// Refuses to move a stopped guest that may still receive one. The kernel counts the descriptors in a socket, but does not show what they are.
+    /// Refuses to migrate a stopped guest that may still receive a placeholder descriptor. The kernel shows
+    /// how many descriptors are queued in a socket, but not which.
     pub(super) fn check(&self, pid: u32) -> Result<(), Refusal> {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());

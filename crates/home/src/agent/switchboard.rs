@@ -1,4 +1,4 @@
-//! What comes from the deputies: one thread listens to all of a session's and writes to the link.
+//! A session's event loop: one thread that reads all deputy channels and forwards their messages to the link.
 
 use std::mem::MaybeUninit;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use super::trips::Operation;
 use crate::channel::{ChannelError, Received};
 use crate::messages::{FromDeputy, ToDeputy};
 
-/// How often is looked whether somebody has stopped a deputy. Nothing tells of it.
+/// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
 
-/// How soon what could not be told of connections is tried again.
+/// Retry interval for stream updates that could not be sent.
 const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
-/// How often the file service may close what it has not needed.
+/// Interval at which the file service closes unused descriptors.
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
 
-/// Longest wait for deputies to take the news that the session is over.
+/// Maximum time to spend notifying deputies that the session has ended.
 pub(super) const FAREWELL_MAX: Duration = Duration::from_secs(2);
 
-/// How often is looked whether every guest has its deputy.
+/// Interval between checks that every guest still has a deputy.
 const OWNERS_PERIOD: Duration = Duration::from_secs(15);
 
 const EVENTS: usize = 64;
 
 impl Session {
-    /// Listens until the session is over.
+    /// Runs the event loop until the session ends.
     pub(super) fn listen(self: &Arc<Self>) {
         let mut watched = Instant::now();
         let mut trimmed = Instant::now();
@@ -108,17 +108,17 @@ impl Session {
         Ok(())
     }
 
-    /// True if nothing is left.
+    /// Sends a deputy's queued output. Returns `true` if none remains.
     fn flush(&self, deputy: &DeputyEntry) -> bool {
-        // Errors show as the channel's end.
+        // Errors surface as EOF on the channel.
         deputy.flush().unwrap_or(true)
     }
 
-    /// Takes what a deputy has said.
+    /// Reads and handles pending messages from a deputy.
     fn hear(self: &Arc<Self>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
         let mut incoming = lock(&deputy.incoming);
         if deputy.listener() != self.number {
-            // Its guest is being moved, or has been.
+            // The guest is migrating or has migrated.
             return Ok(());
         }
         let received = match incoming.receive(deputy.channel(), false) {
@@ -161,7 +161,7 @@ impl Session {
         }
     }
 
-    /// A deputy that makes no sense (somebody has tampered with it) is given up.
+    /// Drops a deputy that sent invalid data, which indicates tampering.
     fn distrust(&self, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
         tracing::warn!(pid = deputy.pid, %error, "dropping a deputy");
         self.unregister_this(deputy);
@@ -222,7 +222,7 @@ impl Session {
             FromDeputy::Watches => deputy.set_watching(descriptor),
             FromDeputy::Told => {
                 deputy.has_told();
-                // That may have waited.
+                // Stream updates may have been waiting for this.
                 if self.streams.is_unfinished() {
                     self.tell_streams()?;
                 }
@@ -258,7 +258,7 @@ impl Session {
                 deputy.count_child(pid);
                 self.exiting.is_gone(pid);
             }
-            // Who has asked hears that himself.
+            // The thread that migrates the guest home reads this reply itself.
             FromDeputy::Prepared(_) => {}
             FromDeputy::Log(text) => tracing::warn!(pid, "{text}"),
         }
@@ -301,7 +301,7 @@ impl Session {
             (Ok(_), None) => Err(libc::EAGAIN),
             (Err(errno), _) => Err(errno),
         };
-        // Before the guest goes on, which may wait for its children next.
+        // Request spares before the guest resumes, since its next call may be a wait for children.
         if let (Some(child), true) = (made, wants_spares) {
             self.want_spares(parent)?;
             self.want_spares(&child)?;
@@ -309,7 +309,7 @@ impl Session {
         Ok(answer.send(&result)?)
     }
 
-    /// There is a deputy for a guest's child, which is as its parent is.
+    /// Registers the deputy of a guest's new child, which inherits its parent's state.
     pub(super) fn enter_child(
         &self,
         parent: &DeputyEntry,
@@ -330,17 +330,17 @@ impl Session {
         }
         self.files.unusual().inherit(parent.pid, child.pid);
         self.facts.forked(parent.pid, child.pid);
-        // If the session is over nobody needs to know.
+        // If the session has ended, the reason need not be reported.
         self.register(child).map(drop)
     }
 
-    /// Looks for deputies that somebody has stopped or continued, or given another priority.
+    /// Polls for deputies that another process has stopped, continued or reniced.
     fn watch(&self) -> Result<(), SessionError> {
         for deputy in self.all_deputies() {
             let pid = deputy.pid;
             {
                 let status = lock(&deputy.status);
-                // One that has been asked to stop itself says when it runs again.
+                // A deputy that was asked to stop itself reports when it continues.
                 if status.stopping || status.runs_while_stopped || !status.started || status.news.is_some() {
                     continue;
                 }
@@ -351,7 +351,7 @@ impl Session {
             let (other_nice, other_stop) = {
                 let mut status = lock(&deputy.status);
                 let other_nice = std::mem::replace(&mut status.nice, nice) != nice;
-                // It may have been asked to stop itself since.
+                // The deputy may have been asked to stop itself since the check above.
                 let other_stop = !status.stopping && !status.runs_while_stopped && status.held != stopped;
                 if other_stop {
                     status.held = stopped;
@@ -361,7 +361,7 @@ impl Session {
             if other_nice {
                 self.node.priority(pid, nice)?;
             }
-            // Its guest may have printed since the last look: it hears of the stop later.
+            // The stop reaches the guest late, so it may have printed since the previous poll.
             if stopped {
                 self.streams.await_not(pid);
             }
@@ -375,14 +375,15 @@ impl Session {
         Ok(())
     }
 
-    /// Ends guests whose deputies are no more. Each was told of at the time; this is for what nobody can have thought of.
+    /// Kills guests that have no deputy. This is a safety net, since each deputy's death is normally reported
+    /// at once.
     pub(super) fn check_owners(self: &Arc<Self>) -> Result<(), SessionError> {
         let session = Arc::downgrade(self);
         let asked = self.node.guests_then(move |guests| {
             let (Some(session), Ok(guests)) = (session.upgrade(), guests) else {
                 return;
             };
-            // A deputy is there before its guest.
+            // No race: a deputy is registered before its guest exists.
             for pid in guests.into_iter().filter(|&pid| session.deputy(pid).is_none()) {
                 tracing::warn!(pid, "killing a guest without a deputy");
                 if let Err(error) = session.node.kill(pid) {
@@ -396,9 +397,9 @@ impl Session {
         }
     }
 
-    /// The session is over. What nobody may see half done is done in the order in which a kernel does it at a process's end: what
-    /// guests had written is written, whole requests of it; then their files are closed, and locks with them; then
-    /// their deputies end, which is when others see that they are gone.
+    /// Cleans up an ended session in the order that a kernel uses at process exit, so that no partial state
+    /// is visible. File requests in progress complete first, then files are closed and their locks released,
+    /// and finally the deputies exit.
     fn say_farewell(&self) {
         let deadline = Instant::now() + FAREWELL_MAX;
         self.serving.wait_idle(deadline);

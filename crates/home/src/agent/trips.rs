@@ -1,10 +1,11 @@
-//! Round trips by cause: what guests have waited for, so that it can be seen why a program is slow.
+//! Counts guests' round trips to home by cause, to show why a program is slow.
 //!
-//! Counted at home, and before the answer goes: who has the answer finds it counted. What the node sends without waiting for an
-//! answer (closed files, forgotten nodes, ended guests) is no round trip.
+//! Home counts a round trip before sending the reply, so the count is up to date when the reply arrives.
+//! Messages for which the node awaits no reply (closed files, forgotten inodes, guest exits) are not counted.
 //!
-//! The causes: a *miss* (the node did not have what was asked for), a *revalidation* (it had, and asked whether that still holds), a
-//! *synchronous change*, or a *home call*. A job keeps the counts of its ended processes, and can be asked about for a while after its own end.
+//! The causes are a cache *miss* on the node, a *revalidation* of cached data, a *synchronous change*, and a
+//! *home call*. A job retains the counts of its exited processes and can be queried for a while after it
+//! ends.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,44 +22,45 @@ use zerocopy::FromBytes;
 
 use afield_export::files::FileService;
 
-/// Why a guest waited for home.
+/// The reason for a guest's round trip to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Cause {
-    /// The node did not have something of a file: a name, contents, a listing.
+    /// A cache miss on the node, for a name, file contents or a directory listing.
     Miss,
-    /// The node had it, and asked whether it is still so.
+    /// The node asked whether its cached data is still valid.
     Revalidation,
-    /// A file or directory was changed, or is about to be: home says whether that succeeded.
+    /// A synchronous change to a file or directory, or the preparation for one.
     Change,
-    /// A system call that home executes, or an operation on a descriptor of home's.
+    /// A system call executed at home, or an operation on a descriptor held there.
     HomeCall,
 }
 
 impl Cause {
-    /// All of them, in the order in which they are shown.
+    /// All causes, in display order.
     pub const ALL: [Self; 4] = [Self::Miss, Self::Revalidation, Self::Change, Self::HomeCall];
 }
 
-/// What a guest waited for.
+/// The operation for which a guest made a round trip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Operation {
-    /// A file request, by its opcode's number.
+    /// A file request, by FUSE opcode.
     File(u32),
-    /// A system call, by its number; `u32::MAX` for those that the table does not have.
+    /// A system call, by number; `u32::MAX` for any that is not in the system call table.
     Call(u32),
-    /// An operation on a descriptor of home's, by its number.
+    /// An operation on a descriptor held at home, by `HandleOp` number.
     Object(u32),
-    /// The making of a child.
+    /// The creation of a child process.
     Fork,
 }
 
 impl Operation {
-    /// A call with this number. What the table does not have is one operation, so that there are not more than can be kept.
+    /// Returns the operation for a system call. Unknown numbers share one value, which bounds the number of
+    /// counters.
     pub fn call(number: u32) -> Self {
         Self::Call(syscalls::row(number).map_or(u32::MAX, |_| number))
     }
 
-    /// What users know it by.
+    /// Returns the operation's name as shown to users.
     pub(super) fn name(self) -> String {
         match self {
             Self::File(number) => Opcode::from_wire(number)
@@ -76,20 +78,20 @@ impl Operation {
     }
 }
 
-/// What of a file request, beside its opcode, decides why it was made.
+/// The details of a file request that, with its opcode, determine the cause of the round trip.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Facts {
-    /// Of a lookup: the node knew already what was found.
+    /// For a lookup: the node already knew the resulting inode.
     pub known: bool,
-    /// Of an open: for writing, or the contents go.
+    /// For an open: the file is opened for writing or truncated.
     pub writes: bool,
-    /// Of a check for access: the directory becomes the working directory.
+    /// For an access check: the directory becomes the working directory.
     pub moves: bool,
-    /// Nobody waits for the answer, whatever is asked.
+    /// The request is asynchronous, so no guest waits for the reply.
     pub unawaited: bool,
 }
 
-/// Why a guest waits for a file request; `None` if it does not.
+/// Classifies a file request. Returns `None` if no guest waits for it.
 pub fn cause_of(opcode: Opcode, facts: Facts) -> Option<Cause> {
     if facts.unawaited {
         return None;
@@ -150,7 +152,7 @@ pub fn cause_of(opcode: Opcode, facts: Facts) -> Option<Cause> {
     })
 }
 
-/// Why a guest waits for this request, which has this reply.
+/// Classifies a raw FUSE request, given its reply. Returns `None` if no guest waits for it.
 pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
     let opcode = Opcode::from_wire(header.opcode)?;
@@ -191,14 +193,15 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
         _ => {}
     }
     let cause = match cause_of(opcode, facts)? {
-        // Home's kernel makes up the answer each time, as for `/proc`, or does not tell of changes.
+        // The file is uncacheable: home's kernel generates it on each access, as in `/proc`, or does not
+        // report changes.
         Cause::Miss | Cause::Revalidation if files.is_never_kept(header.node) => Cause::HomeCall,
         cause => cause,
     };
     Some((cause, Operation::File(header.opcode)))
 }
 
-/// What users know a file request by: the call that makes it, where there is one.
+/// Returns a file request's name as shown to users: the system call that causes it, if there is one.
 fn name_of(opcode: Opcode) -> &'static str {
     match opcode {
         Opcode::Lookup => "lookup",
@@ -248,17 +251,17 @@ fn name_of(opcode: Opcode) -> &'static str {
     }
 }
 
-/// How often, and how much went both ways: payloads of frames.
+/// A number of round trips and the bytes that they transferred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    /// Round trips.
+    /// Number of round trips.
     pub trips: u64,
-    /// Bytes.
+    /// Frame payload bytes, in both directions.
     pub bytes: u64,
 }
 
 impl Count {
-    /// Both together.
+    /// Returns the sum of two counts.
     pub fn and(self, other: Self) -> Self {
         Self {
             trips: self.trips + other.trips,
@@ -267,37 +270,37 @@ impl Count {
     }
 }
 
-/// Round trips of one kind, as [`Tally::lines`] lists them.
+/// The round trips for one cause and operation, as listed by [`Tally::lines`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Why.
+    /// The reason for the round trips.
     pub cause: Cause,
-    /// What, as users know it.
+    /// The operation's name as shown to users.
     pub operation: String,
-    /// How often.
+    /// Number of round trips and bytes transferred.
     pub count: Count,
 }
 
-/// The round trips of a process, or of several.
+/// Round-trip counters for one or more processes.
 #[derive(Debug, Clone, Default)]
 pub struct Tally(BTreeMap<(Cause, Operation), Count>);
 
 impl Tally {
-    /// Counts a round trip whose request has so many bytes.
+    /// Counts a round trip with a request of `bytes` bytes.
     pub fn add(&mut self, cause: Cause, operation: Operation, bytes: usize) {
         let count = self.0.entry((cause, operation)).or_default();
         count.trips += 1;
         count.bytes += bytes as u64;
     }
 
-    /// An answer has so many bytes.
+    /// Adds a reply's size to a round trip that was already counted.
     pub fn add_answer(&mut self, cause: Cause, operation: Operation, bytes: usize) {
         if let Some(count) = self.0.get_mut(&(cause, operation)) {
             count.bytes += bytes as u64;
         }
     }
 
-    /// Adds another's.
+    /// Adds all counts from `other`.
     pub fn merge(&mut self, other: &Self) {
         for (key, count) in &other.0 {
             let sum = self.0.entry(*key).or_default();
@@ -305,7 +308,7 @@ impl Tally {
         }
     }
 
-    /// The sum for each cause, in the order of [`Cause::ALL`].
+    /// Returns the total for each cause, in the order of [`Cause::ALL`].
     pub fn by_cause(&self) -> [Count; 4] {
         Cause::ALL.map(|cause| {
             let of_it = self.0.iter().filter(|((of, _), _)| *of == cause);
@@ -313,7 +316,7 @@ impl Tally {
         })
     }
 
-    /// Every kind of round trip: by cause, most frequent first. Operations that users know by one name are one line.
+    /// Lists the round trips by cause, most frequent first. Operations with the same display name are merged.
     pub fn lines(&self) -> Vec<Line> {
         let mut named: BTreeMap<(Cause, String), Count> = BTreeMap::new();
         for ((cause, operation), count) in &self.0 {

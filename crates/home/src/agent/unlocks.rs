@@ -1,7 +1,8 @@
-//! Record locks that guests have dropped without waiting for home.
+//! Record locks that guests have released without waiting for home.
 //!
-//! The deputy that has the lock drops it a moment later. Later requests from the node wait for that: the guest may have told another process that the
-//! lock is free. Requests for the same deputy need not wait, since a deputy handles them in order.
+//! The deputy that holds the lock releases it shortly afterwards. Later requests from the node wait for that,
+//! since the guest may have notified another process that the lock is free. Requests for the same deputy need
+//! not wait, because a deputy handles them in order.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,27 +11,27 @@ use std::time::Duration;
 
 use super::lock;
 
-/// Longest wait for deputies. One that somebody has stopped drops its lock when it goes on.
+/// Maximum time to wait for pending unlocks. A stopped deputy releases its lock only when it continues.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Unlock requests that deputies have not handled yet.
 #[derive(Debug, Default)]
 pub(super) struct Unlocks {
-    /// By the request's frame id: the deputy.
+    /// Maps each unlock request's frame id to the deputy's pid.
     pending: Mutex<HashMap<u64, u32>>,
     count: AtomicUsize,
     changed: Condvar,
 }
 
 impl Unlocks {
-    /// This deputy is about to be told to drop a lock.
+    /// Records that a deputy is about to be asked to release a lock.
     pub fn expect(&self, id: u64, deputy: u32) {
         let mut pending = lock(&self.pending);
         pending.insert(id, deputy);
         self.count.store(pending.len(), Ordering::Release);
     }
 
-    /// The deputy has dropped the lock, or has ended.
+    /// Records that the deputy has released the lock or exited.
     pub fn done(&self, id: u64) {
         let mut pending = lock(&self.pending);
         pending.remove(&id);
@@ -39,7 +40,8 @@ impl Unlocks {
         self.changed.notify_all();
     }
 
-    /// Waits until other deputies than `asked` have dropped their locks. `asked` is the one that handles the next request, if only one does.
+    /// Waits for the pending unlocks of all deputies except `asked`, which is the deputy that alone handles
+    /// the next request, if any.
     pub fn settle(&self, asked: impl FnOnce() -> Option<u32>) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;
@@ -77,7 +79,7 @@ mod tests {
         unlocks.settle(|| Some(2));
         assert!(lock(&unlocks.pending).is_empty());
         thread.join().unwrap();
-        // A deputy that is stopped does not keep everybody waiting.
+        // A stopped deputy does not block other requests forever.
         unlocks.expect(8, 1);
         unlocks.settle(|| None);
         assert!(lock(&unlocks.pending).is_empty());

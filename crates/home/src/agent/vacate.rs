@@ -1,4 +1,4 @@
-//! A node's owner wants it back: this home's guests leave it for other nodes, or come home.
+//! Evacuates a node that its owner reclaims, migrating this home's guests to other nodes or home.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,13 +20,14 @@ use crate::messages::ToDeputy;
 use crate::place::Place;
 use crate::proc;
 
-/// Longest wait for other nodes to say how loaded they are.
+/// Maximum time to wait for other nodes' load reports.
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often guests are tried that could not leave. At first none is waited for: those that can leave do.
+/// Maximum number of passes over the remaining guests. The first pass never waits, so guests that can leave
+/// do so at once.
 const ROUNDS_MAX: usize = 3;
 
-/// Nodes of the configuration, which is read when they are wanted.
+/// A callback that reads the configured nodes on demand.
 #[derive(Clone)]
 pub struct KnownNodes(pub Arc<dyn Fn() -> Vec<(Place, String)> + Send + Sync>);
 
@@ -36,24 +37,24 @@ impl fmt::Debug for KnownNodes {
     }
 }
 
-/// A node that takes guests.
+/// A node that can accept evacuated guests.
 struct Refuge {
     place: Place,
     name: String,
     free_cpus: f64,
 }
 
-/// What has become of a job's processes.
+/// The result of evacuating one job's processes.
 #[derive(Debug, Default)]
 struct Outcome {
-    /// How many are where now.
+    /// Number of migrated processes, by destination.
     moved: BTreeMap<String, u32>,
-    /// Those that stay, and why.
+    /// Pids of the processes that could not migrate, with the reason.
     stay: Vec<(u32, String)>,
 }
 
 impl Outcome {
-    /// For the user of the job.
+    /// Formats the result for the job's user.
     fn text(&self, node: &str) -> String {
         let mut text = format!("node {node} is shutting down:");
         for (to, count) in &self.moved {
@@ -76,7 +77,7 @@ impl Outcome {
 }
 
 impl Session {
-    /// Has the agent move all guests away. The answer is how many stay.
+    /// Migrates all guests off the node in the background, and replies with the number that remain.
     pub(super) fn vacate(self: &Arc<Self>, answer: Answer<u32>) {
         let agent = self.agent.get().and_then(Weak::upgrade);
         let session = Arc::clone(self);
@@ -89,7 +90,7 @@ impl Session {
             }
         };
         if let Err(error) = spawn("vacate", work) {
-            // The node does not wait for ever.
+            // The node's wait for the reply times out.
             debug!("node {}: {error}", self.name);
         }
     }
@@ -112,7 +113,7 @@ impl Agent {
             for deputy in deputies {
                 let outcome = outcomes.entry(deputy.job).or_default();
                 if session.deputy(deputy.pid).is_none() {
-                    // It has ended, or has gone with one with which it shares memory.
+                    // The guest has exited, or has migrated with one that shares its memory.
                     let last = lock(&deputy.status).moves.0.back().cloned();
                     if let Some(moved) = last.filter(|moved| moved.from == session.name) {
                         *outcome.moved.entry(moved.to).or_default() += 1;
@@ -131,7 +132,7 @@ impl Agent {
                         has_changed = true;
                         *outcome.moved.entry(to).or_default() += 1;
                     }
-                    // It may have ended just now.
+                    // The guest may just have exited.
                     Err(_) if session.deputy(deputy.pid).is_none() => {}
                     Err(why) => outcome.stay.push((deputy.pid, why)),
                 }
@@ -197,12 +198,13 @@ impl Agent {
         }
     }
 
-    /// Where guests of a session can go: nodes that are in use, and those of the configuration that can be reached.
+    /// Returns the possible destinations for a session's guests: nodes in use, and reachable configured
+    /// nodes.
     fn refuges(self: &Arc<Self>, session: &Arc<Session>) -> Vec<Refuge> {
         let mut left = None;
         let mut nodes: Vec<(Place, String)> = Vec::new();
         for ((place, _), slot) in &*lock(&self.slots) {
-            // One that is being made is for somebody who may wait for this.
+            // Skip a session being established, since its creator may be waiting for this evacuation.
             let Some(other) = slot.try_lock().ok().and_then(|slot| slot.clone()) else {
                 continue;
             };
@@ -240,7 +242,7 @@ impl Agent {
         refuges.collect()
     }
 
-    /// Writes a line on the terminal of a job, if it has one.
+    /// Prints a line on a job's terminal, if it has one.
     pub(super) fn tell_job(&self, job: u32, text: &str) {
         let of = |session: &Arc<Session>| Some((session.deputy(job)?, Arc::clone(session)));
         let found: Option<(Arc<DeputyEntry>, Arc<Session>)> = self.sessions().iter().find_map(of);
@@ -250,7 +252,7 @@ impl Agent {
                     session.end(&error);
                 }
             }
-            // It has come home, and there is no deputy that could say so.
+            // The job has migrated home, so it has no deputy to print the message.
             None => {
                 if let Some(path) = terminal_of(job) {
                     terminal::say_on(&path, text);
@@ -260,12 +262,12 @@ impl Agent {
     }
 }
 
-/// The terminal of a process at home.
+/// Returns the path of the controlling terminal of a process at home.
 fn terminal_of(pid: u32) -> Option<PathBuf> {
     path_of_terminal(proc::stat_field(pid, 7)?.parse().ok()?)
 }
 
-/// The path of a terminal, by its number as `/proc/PID/stat` has it.
+/// Converts a terminal's device number from `/proc/PID/stat` to its path.
 fn path_of_terminal(device: u64) -> Option<PathBuf> {
     match (rustix::fs::major(device), rustix::fs::minor(device)) {
         (136, minor) => Some(format!("/dev/pts/{minor}").into()),

@@ -1,4 +1,4 @@
-//! Forwarded system calls.
+//! Execution of the system calls that the node forwards to the deputy.
 
 use std::ffi::CStr;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use crate::sys::{object, process};
 const EINTR: i64 = -(libc::EINTR as i64);
 
 impl Deputy {
-    /// Makes a call, or has a worker make it. It is always answered.
+    /// Executes a forwarded system call, inline or on a worker thread. Every decoded call gets a reply.
     pub(super) fn begin_call(self: &Arc<Self>, id: u64, payload: &[u8]) -> Result<(), WireError> {
         let (header, rest) = wire::split::<CallHeader>(payload, "call")?;
         let buffers = wire::decode_buffers(header.buffers.get(), rest)?;
@@ -63,12 +63,13 @@ impl Deputy {
         Ok(())
     }
 
-    /// Whether a new object may have this handle.
+    /// Returns whether `handle` is valid for a new object: node-allocated and not in use.
     pub(super) fn may_become(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
 
-    /// A new descriptor becomes a home object of that handle; then the result is 0. Or that object has been connected.
+    /// Post-processes a call's result. A new descriptor is registered under `handle`, and 0 is returned.
+    /// After `connect`, the socket `handle` is reported to the agent.
     fn adopt_result(&self, call: &mut Prepared, result: i64, handle: u64) -> i64 {
         match call.take_descriptor() {
             Some(file) => {
@@ -87,7 +88,7 @@ impl Deputy {
         }
     }
 
-    /// The agent has to know of what the job has from others, too: connections, pipes, and whatever it may write.
+    /// Reports the job's inherited connections, pipes and writable files to the agent.
     pub fn tell_of_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {
@@ -99,7 +100,8 @@ impl Deputy {
         }
     }
 
-    /// If it is a connection that the node may be told of ahead, the agent has to know before the guest.
+    /// Reports `file` to the agent if it is a connection eligible for read-ahead. The agent must learn of it
+    /// before the guest does.
     pub(super) fn tell_of_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
         use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
         if sockopt::socket_type(file) != Ok(SocketType::STREAM) {
@@ -130,13 +132,13 @@ impl Deputy {
         }
     }
 
-    /// A call that does not wait.
+    /// Executes a non-blocking system call on the current thread.
     fn make_at_once(&self, call: &mut Prepared) -> i64 {
         match call.number() {
             nr::RT_SIGACTION => {
                 let signal = call.register(0) as i32;
                 match call.memory(1) {
-                    // It only asks, and the node answers that.
+                    // A pure query, which the node answers.
                     None => 0,
                     Some(action) => {
                         let mut dispositions = lock(&self.dispositions);
@@ -175,7 +177,7 @@ impl Deputy {
                 process::set_identity(number, &registers, groups)
                     .unwrap_or_else(|| call.make(&Flag::default()))
             }
-            // They tell what there was, and nothing of a refusal.
+            // These calls return the previous id and never report failure, so read the id back.
             nr::SETFSUID | nr::SETFSGID => {
                 let wanted = call.register(0);
                 let before = call.make(&Flag::default());
@@ -192,10 +194,10 @@ impl Deputy {
                 call.make(&Flag::default())
             }
             nr::IOCTL if !call.opens() => set_file_flags(call).unwrap_or_else(|errno| -i64::from(errno)),
-            // The filter is the guest's; whether it may have one is asked.
+            // The filter is installed in the guest. Home only checks the permission.
             nr::SECCOMP => may_filter(),
             nr::PRCTL if call.register(0) == libc::PR_SET_SECCOMP as u64 => may_filter(),
-            // A signal for the thread that stands for the whole process here.
+            // Retry on `EINTR`: this thread receives the signals for the whole process.
             _ => loop {
                 let result = call.make(&Flag::default());
                 if result != EINTR {
@@ -205,7 +207,7 @@ impl Deputy {
         }
     }
 
-    /// A call that may wait, with nothing special about it.
+    /// Runs a potentially blocking call that needs no special handling on a worker thread.
     fn call_in_worker(self: &Arc<Self>, id: u64, mut call: Prepared, handle: u64) {
         let work = move |worker: &mut Worker<'_>| {
             let result = loop {
@@ -223,7 +225,8 @@ impl Deputy {
     }
 }
 
-/// Sets the flags of a file that is named by a path: the deputy has not what the guest has open.
+/// Sets a file's inode flags. The file is given by path, because the deputy does not hold the guest's
+/// descriptor.
 fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
     /// `FS_IOC_GETFLAGS` and `FS_IOC_FSGETXATTR`.
     const GET_FILE_FLAGS: u32 = 0x8008_6601;
@@ -247,12 +250,12 @@ fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
     let control =
         |command, memory: &mut [u8]| object::control(&Flag::default(), file.as_fd(), command, 0, memory);
     let argument = call.memory(2).ok_or(libc::EFAULT)?;
-    // Room for either structure, and for the "long" that one of them is called.
+    // Large enough for either structure, and for the `long` that `FS_IOC_GETFLAGS` is declared with.
     let mut before = [0; 32];
     control(read, &mut before)?;
     let result = control(command, argument)?;
-    // The kernel tells nobody of the file's new time. It does tell of a mode that is set, be it the same, which is not possible while the
-    // file is locked.
+    // The ioctl changes the ctime without generating an fsnotify event. A `chmod` to the same mode does
+    // generate one, but fails while the file is immutable or append-only.
     let tell = || {
         if let Ok(stat) = rustix::fs::fstat(&file) {
             let _ = rustix::fs::fchmod(&file, Mode::from_raw_mode(stat.st_mode));
@@ -264,13 +267,13 @@ fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
             tell();
             control(command, argument)?;
         }
-        // It stays locked, and its time unknown elsewhere.
+        // The file stays immutable or append-only, so nodes do not learn its new ctime.
         _ => {}
     }
     Ok(result)
 }
 
-/// 0 if this process may install a system-call filter, as the kernel judges, else a negated errno.
+/// Returns 0 if the kernel's rules allow this process to install a seccomp filter, otherwise a negated errno.
 fn may_filter() -> i64 {
     let gains_nothing = rustix::thread::no_new_privs().unwrap_or(false);
     let is_privileged = rustix::thread::capabilities(None)

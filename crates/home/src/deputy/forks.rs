@@ -1,4 +1,4 @@
-//! A guest forks: so does its deputy.
+//! Forks the deputy when its guest forks.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
@@ -12,7 +12,7 @@ use crate::messages::FromDeputy;
 use crate::sys::process::{self, Forked};
 
 impl Deputy {
-    /// Forks, and tells the agent of it.
+    /// Forks the deputy and reports the result to the agent.
     pub(super) fn fork(self: &Arc<Self>, lead: &mut Lead, id: u64, exit_signal: u32, sibling: bool) -> Next {
         let (agents, childs) = match UnixStream::pair() {
             Ok((agents, childs)) => (agents, out_of_the_way(childs.into())),
@@ -35,15 +35,16 @@ impl Deputy {
             false => process::fork(),
         };
         let forked = match fork() {
-            // Spares may be what there is too much of.
+            // Spare deputies may have exhausted the process limit.
             Err(libc::EAGAIN) if self.has_spares() => {
                 self.end_spares_in_order();
                 fork()
             }
             forked => forked,
         };
-        // Signals that came before the child, or just then, are told before the answer: it has not got them, and the node sees to that.
-        // Later ones it has got as well, if they were for its group.
+        // Forward signals that arrived before or during the fork ahead of the reply. The child deputy did not
+        // receive them, and the node compensates for that. It does receive later signals sent to its process
+        // group.
         let answer = |result, descriptor| {
             let _ = self.forward_signals();
             let _ = channel::send_control(self.channel.as_fd(), id, &FromDeputy::Forked(result), descriptor);
@@ -61,7 +62,7 @@ impl Deputy {
                 Next::Same
             }
             Ok(Forked::Child) => {
-                // These are the parent's.
+                // These lock guards belong to the parent.
                 std::mem::forget((alone, sending));
                 let channel = process::adopt(childs.as_raw_fd());
                 let mut keep: Vec<_> = inventory.iter().map(|&(_, number, ..)| number).collect();
@@ -80,22 +81,22 @@ impl Deputy {
                 };
                 match Self::build(parts, dispositions, raw || self.raw) {
                     Ok(child) => {
-                        // It has the mapping as well.
+                        // The child inherits the shared mapping.
                         *lock(&child.area) = area;
                         child.readiness.inherit(left);
                         Next::Child(child, Box::new(lead.of_child()))
                     }
-                    // The agent sees the channel's end and ends the guest.
+                    // The agent sees the channel close and kills the guest.
                     Err(_) => process::exit(process::EXIT_OWN_FAILURE.into()),
                 }
             }
         }
     }
 
-    /// Ends a child that the guest never gets to know of.
+    /// Undoes a fork by killing the child deputy without the guest noticing.
     pub(super) fn unfork(&self, pid: u32) {
         if !self.children.hide(pid) {
-            // A sibling: its parent is not this process.
+            // A sibling (`CLONE_PARENT`) cannot be reaped by this process.
             let _ = process::kill(pid, libc::SIGKILL);
             return;
         }
@@ -106,7 +107,8 @@ impl Deputy {
         drop(sending);
     }
 
-    /// Passes on the signals that are here, but none that tells of these children's ends. The caller holds `sending`.
+    /// Forwards pending signals, except those that report the exit of the children in `pids`. The caller must
+    /// hold `sending`.
     pub(super) fn swallow_ends(&self, pids: &[u32]) {
         let hidden = |info: &_| news_of_child(info).is_some_and(|(pid, _)| pids.contains(&pid));
         let _ = self.with_announcement(|| {
@@ -122,12 +124,13 @@ impl Deputy {
         });
     }
 
-    /// Another child's signal may have found that pending of one which the guest does not know, and been dropped.
+    /// Synthesizes a child's `SIGCHLD` that may have been lost because the kernel coalesced it with the
+    /// suppressed `SIGCHLD` of a hidden child.
     pub(super) fn replace_swallowed(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());
         }
-        // Of spares that end together one signal tells.
+        // Spares that exit together produce only one signal.
         let stops = lock(&self.dispositions).hears_stops();
         let mut first = process::waitable_child(stops);
         while first.is_some_and(|pid| self.reap_spare(pid)) {

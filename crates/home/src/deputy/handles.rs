@@ -1,4 +1,4 @@
-//! The home objects that a guest has open, by handle.
+//! The deputy's handle table: the open files that it holds at home on behalf of its guest.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -12,34 +12,34 @@ use serde::{Deserialize, Serialize};
 use crate::proc;
 use crate::sys::process;
 
-/// What an open file is, as far as operations on it differ.
+/// The kind of an open file, which determines how I/O on it is performed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sort {
-    /// Has an offset; reading it does not wait for anybody.
+    /// A regular file: it has an offset, and reads never wait for another process.
     Regular,
-    /// A pipe or socket: can be tried without waiting.
+    /// A pipe or socket, on which I/O can be attempted without blocking.
     Stream,
-    /// Job control applies.
+    /// A terminal, subject to job control.
     Terminal,
-    /// A device of another kind.
+    /// Any other file, such as a non-terminal device.
     Other,
 }
 
-/// An open home object.
+/// An open file that the deputy holds on behalf of its guest.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    /// Kept open by operations in progress.
+    /// The descriptor, shared so that operations in progress keep it open.
     pub file: Arc<OwnedFd>,
-    /// What it is.
+    /// The kind of file.
     pub sort: Sort,
-    /// The guest has made it, so that only guests have it.
+    /// Whether the guest created the object, in which case only guests have it open.
     pub own: bool,
-    /// Why a connection has failed, which the kernel has told and the guest has not been.
+    /// A connection error that the kernel has reported but the guest has not received yet, or 0.
     untold: Arc<AtomicI32>,
 }
 
 impl Handle {
-    /// Looks at the file.
+    /// Wraps `file` and determines its kind.
     pub fn new(file: OwnedFd) -> Self {
         let sort = match rustix::fs::fstat(&file) {
             Ok(status) => match FileType::from_raw_mode(status.st_mode) {
@@ -58,7 +58,8 @@ impl Handle {
         }
     }
 
-    /// Whether it is a pipe, terminal or regular file that may be written, or a pipe to read that has no name by which others could open it.
+    /// Returns whether the file is eligible for write-behind or read-ahead: a writable pipe, terminal or
+    /// regular file, or the read end of an anonymous pipe, which others cannot open by name.
     pub fn is_told_ahead(&self) -> bool {
         let is_nameless = || {
             let name = proc::link(&format!("self/fd/{}", self.file.as_raw_fd()));
@@ -67,26 +68,27 @@ impl Handle {
         self.sort != Sort::Other && (self.is_written() || self.sort == Sort::Stream && is_nameless())
     }
 
-    /// Whether it is no connection, and may be written.
+    /// Returns whether the file is open for writing and is not a socket.
     pub fn is_written(&self) -> bool {
         let flags = rustix::fs::fcntl_getfl(&self.file);
         !is_socket(self.file.as_fd()) && flags.is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::RDONLY)
     }
 
-    /// A call has failed after a part of it was done, of which its caller is told. If the kernel says why only once, the next one hears it.
+    /// Saves an error that followed a partial transfer, so that the next operation returns it. Only errors
+    /// that the kernel reports just once are saved.
     pub fn keep_failure(&self, errno: i32) {
         if is_told_once(errno) {
             self.untold.store(errno, Ordering::SeqCst);
         }
     }
 
-    /// What nobody has been told.
+    /// Takes the saved errno that has not yet been reported to the guest.
     pub fn take_failure(&self) -> Option<i32> {
         Some(self.untold.swap(0, Ordering::SeqCst)).filter(|errno| *errno != 0)
     }
 }
 
-/// Whether it is an open file of a socket.
+/// Returns whether `file` is an open socket.
 pub fn is_socket(file: BorrowedFd<'_>) -> bool {
     rustix::net::sockopt::socket_type(file).is_ok()
 }
@@ -95,7 +97,7 @@ fn identity(file: BorrowedFd<'_>) -> rustix::io::Result<(u64, u64)> {
     rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino))
 }
 
-/// Handles to open files.
+/// A map from handles to open files.
 #[derive(Debug, Default)]
 pub struct Handles {
     open: HashMap<u64, Handle>,
@@ -104,17 +106,17 @@ pub struct Handles {
 }
 
 impl Handles {
-    /// The object, if it is open.
+    /// Returns the open file for `handle`, if any.
     pub fn get(&self, handle: u64) -> Option<Handle> {
         self.open.get(&handle).cloned()
     }
 
-    /// Adds an object that others may have.
+    /// Adds an open file that may be shared with non-guest processes.
     pub fn insert(&mut self, handle: u64, file: OwnedFd) {
         self.open.insert(handle, Handle::new(file));
     }
 
-    /// Adds an object that a guest has just made.
+    /// Adds an open file that a guest has just created.
     pub fn insert_own(&mut self, handle: u64, file: OwnedFd) {
         let object = Handle {
             own: true,
@@ -123,7 +125,7 @@ impl Handles {
         self.open.insert(handle, object);
     }
 
-    /// Closes an object as soon as no operation on it is in progress.
+    /// Removes a handle. Its file is closed once no operation on it is in progress.
     pub fn remove(&mut self, handle: u64) -> Option<Handle> {
         let removed = self.open.remove(&handle)?;
         self.pinned
@@ -144,13 +146,13 @@ impl Handles {
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
-    /// Has another descriptor of the same open file stand for an object. Gives the former.
+    /// Replaces the descriptor of `handle` with a duplicate, and returns the old descriptor.
     pub fn replace(&mut self, handle: u64, file: OwnedFd) -> Option<Arc<OwnedFd>> {
         let object = self.open.get_mut(&handle)?;
         Some(std::mem::replace(&mut object.file, Arc::new(file)))
     }
 
-    /// All that are open.
+    /// Returns all handles with their open files.
     pub fn all(&self) -> Vec<(u64, Handle)> {
         self.open
             .iter()
@@ -158,25 +160,26 @@ impl Handles {
             .collect()
     }
 
-    /// Whether one of them is an open file of the same regular file.
+    /// Returns whether any handle refers to the same regular file as `file`.
     pub fn has_file(&self, file: BorrowedFd<'_>) -> bool {
         let mut regular = self.open.values().filter(|object| object.sort == Sort::Regular);
         regular.any(|object| identity(object.file.as_fd()) == identity(file))
     }
 
-    /// How many there are.
+    /// Returns the number of open handles.
     pub fn count(&self) -> usize {
         self.open.len()
     }
 
-    /// Numbers of the open files, ascending.
+    /// Returns the descriptor numbers of all open files in ascending order.
     pub fn numbers(&self) -> Vec<RawFd> {
         let mut numbers: Vec<_> = self.open.values().map(|handle| handle.file.as_raw_fd()).collect();
         numbers.sort_unstable();
         numbers
     }
 
-    /// What a fork has of it. To be taken before the fork and used in the child only.
+    /// Snapshots the table for a forked child. Take the snapshot before the fork and use it only in the
+    /// child.
     pub fn inventory(&self) -> Vec<(u64, RawFd, Sort, bool)> {
         self.open
             .iter()
@@ -184,7 +187,7 @@ impl Handles {
             .collect()
     }
 
-    /// The same in the child, which owns its copies of the descriptors.
+    /// Rebuilds the table in a forked child, taking ownership of the inherited descriptors.
     pub fn from_inventory(inventory: &[(u64, RawFd, Sort, bool)]) -> Self {
         let open = inventory
             .iter()

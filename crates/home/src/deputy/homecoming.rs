@@ -27,40 +27,43 @@ use super::{Deputy, lock};
 use crate::sys::process::{self, Forked};
 use crate::sys::signals;
 
-/// What a guest has when it comes home.
+/// The process state that the deputy restores when its guest migrates home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Luggage {
-    /// Its descriptors. The `node` of a file is its place among those that were sent ahead.
+    /// The guest's descriptors. A file's `node` field is an index into the files that the agent sent
+    /// beforehand.
     pub descriptors: Vec<Descriptor>,
-    /// What it has mapped, likewise: to be open above all that it has open, from [`first_mapped`] on.
+    /// The guest's mapped files, encoded like `descriptors`. They are opened above all of its descriptors,
+    /// starting at [`first_mapped`].
     pub mapped: Vec<Inherited>,
-    /// Which of these is its program.
+    /// The index of the executable in `mapped`.
     pub program: u32,
-    /// The program's name for itself.
+    /// The program's name, passed as `argv[0]`.
     pub name: Vec<u8>,
     /// File mode creation mask.
     pub umask: u32,
     /// Soft and hard limits, by their numbers.
     pub limits: Vec<(u64, u64)>,
-    /// Who is going to trace it.
+    /// The pid of the agent, which will trace the process.
     pub agent: u32,
-    /// Inodes of files on which it has record locks. The kernel drops them when the process closes any descriptor of the file.
+    /// Inode numbers of the files on which the guest holds record locks. The kernel releases these locks when
+    /// the process closes any descriptor of the file.
     pub locked: Vec<u64>,
 }
 
-/// The number of the first descriptor of what is mapped.
+/// Returns the first descriptor number to use for mapped files: above all `descriptors`, and at least 3.
 pub fn first_mapped(descriptors: &[Descriptor]) -> u32 {
     let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
     highest.map_or(3, |number| number.saturating_add(1).max(3))
 }
 
-/// What the main thread of a deputy has of its guest that comes home.
+/// The state of a migration to home, owned by the deputy's main thread.
 #[derive(Debug, Default)]
 pub(super) struct Homecoming {
-    /// Files that were sent ahead.
+    /// Files received from the agent in advance through `ToDeputy::ReturnFile`.
     pub(super) files: Vec<OwnedFd>,
     prepared: Option<Prepared>,
-    /// The child that tries.
+    /// The pid of the child that does the trial run.
     trial: Option<u32>,
 }
 
@@ -86,7 +89,7 @@ impl Homecoming {
             let alone = (deputy.gate.write(), deputy.workers.hold());
             let forked = process::fork_raw(0, false);
             if let Ok(Forked::Child) = forked {
-                // These are the parent's.
+                // These lock guards belong to the parent.
                 std::mem::forget(alone);
             }
             forked
@@ -94,7 +97,7 @@ impl Homecoming {
         match forked.map_err(|errno| failed(std::io::Error::from_raw_os_error(errno)))? {
             Forked::Parent(pid) => {
                 self.trial = Some(pid);
-                // It is stopped before it is told to go.
+                // The agent attaches to this process before it orders the exec.
                 signals::allow_tracer(prepared.luggage.agent);
                 Ok((credentials, agents.into()))
             }
@@ -125,7 +128,7 @@ impl Homecoming {
         }
     }
 
-    /// The child is not needed any more.
+    /// Kills and reaps the trial child, if any.
     pub(super) fn end_trial(self) {
         if let Some(child) = self.trial {
             // It exits when it has reaped the trial, which would otherwise become an orphan.
@@ -134,7 +137,7 @@ impl Homecoming {
         }
     }
 
-    /// Becomes the program. Comes back only if that fails, and then nothing is left of the deputy.
+    /// Executes the guest's program. Returns only on failure, after which the deputy is unusable.
     pub(super) fn go(mut self) {
         let prepared = self.prepared.take();
         self.end_trial();
@@ -152,13 +155,14 @@ fn exit_with(parent: u32) {
     }
 }
 
-/// A deputy that is ready to become the program.
+/// The resources that a deputy has acquired in order to execute the guest's program.
 #[derive(Debug)]
 struct Prepared {
     luggage: Luggage,
-    /// Files by the numbers that they are to have.
+    /// Open files, each with its target descriptor number.
     opened: Vec<(RawFd, OwnedFd)>,
-    /// The same of locked files: these descriptors stay open beside the program's.
+    /// Record-locked files, each with its target descriptor number. The original descriptors stay open
+    /// alongside the program's.
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
     /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
     pinned: Vec<Arc<OwnedFd>>,
@@ -166,7 +170,7 @@ struct Prepared {
     /// place, since moving or closing one would drop the locks.
     late: Vec<(RawFd, Inherited, OwnedFd)>,
     program: CString,
-    /// Above all numbers that the program, or what it has mapped, is to have.
+    /// A descriptor number above all target numbers, including those of mapped files.
     base: RawFd,
 }
 
@@ -234,7 +238,7 @@ impl Prepared {
             prepared.opened.push((number, file.map_err(failed)?));
         }
         let numbers: Vec<RawFd> = all.map(|(number, ..)| number as RawFd).collect();
-        // A file may have the number that it is to have, and others besides.
+        // A file may already be at one of its target numbers and have further ones.
         let is_in_place = |file: &Arc<OwnedFd>| {
             let mut locked = prepared.locked.iter();
             locked.any(|(number, other)| {
@@ -288,7 +292,8 @@ impl Prepared {
         Ok(())
     }
 
-    /// The descriptor that the deputy has of a file on which there are record locks. `is_open`: the program has it open, not only mapped.
+    /// Returns the deputy's existing descriptor for `object` if the file has record locks. `is_open` means
+    /// that the program has the file open, not just mapped.
     fn find_locked(
         &self,
         deputy: &Deputy,
@@ -326,7 +331,7 @@ impl Prepared {
                 let access = flags & libc::O_ACCMODE as u32;
                 let fits = |has: u32| has == access || !is_open && has == libc::O_RDWR as u32;
                 let locks = lock(&deputy.locks);
-                // What is mapped may be home's object, which is among what the program has open.
+                // A mapped file may be held through a handle that is among the program's open descriptors.
                 let objects = self.locked.iter().filter(|_| !is_open);
                 let objects = objects.map(|(_, file)| (access_of(file), file));
                 let mut known = locks
@@ -349,7 +354,7 @@ impl Prepared {
         }
     }
 
-    /// Executes the program, and returns why that fails. `own` stays open until it has been executed.
+    /// Executes the program, returning the errno on failure. `own` stays open until the exec.
     fn go(&self, own: Option<&OwnedFd>) -> i32 {
         let luggage = &self.luggage;
         let opened = self.opened.iter().map(|(_, file)| file);
@@ -358,7 +363,7 @@ impl Prepared {
         keep.extend(self.late.iter().map(|(.., path)| path.as_raw_fd()));
         keep.sort_unstable();
         process::close_all_but(&keep);
-        // The others close when the program is executed.
+        // The originals are close-on-exec.
         for (number, file) in &self.opened {
             process::place(file, *number);
         }
@@ -392,7 +397,7 @@ impl Prepared {
         }
         process::set_umask(luggage.umask);
         for (resource, &limit) in (0..).zip(&luggage.limits) {
-            // The others are the deputy's.
+            // The deputy's own values of `HOME_LIMITS` already apply.
             if !HOME_LIMITS.contains(&resource) {
                 process::lower_limit(resource, limit);
             }
@@ -413,7 +418,7 @@ fn restore_flags(file: BorrowedFd<'_>, of_guest: u32) -> Result<(), Errno> {
     rustix::fs::fcntl_setfl(file, flags)
 }
 
-/// How a file is open: to read, to write or both.
+/// Returns the access mode (`O_ACCMODE` bits) of `file`.
 fn access_of(file: &OwnedFd) -> u32 {
     let flags = rustix::fs::fcntl_getfl(file).map_or(0, |flags| flags.bits());
     flags & libc::O_ACCMODE as u32

@@ -22,26 +22,26 @@ use crate::sys::process::{self, EXIT_OWN_FAILURE, Title};
 use crate::sys::signals;
 use crate::sys::stream::Course;
 
-/// What only the main thread has.
+/// State owned by the deputy's main thread.
 #[derive(Debug)]
 pub struct Lead {
     pub(super) incoming: Incoming,
     title: Option<Title>,
     pub(super) mirror: Mirror,
-    /// Its guest comes home.
+    /// The state of a migration to home, if one is in progress.
     homecoming: Homecoming,
 }
 
-/// What a message leads to.
+/// How the main loop continues after handling a message.
 pub(super) enum Next {
-    /// The same deputy goes on.
+    /// Continue as the same deputy.
     Same,
-    /// This is a child now.
+    /// Continue as a newly forked child deputy.
     Child(Arc<Deputy>, Box<Lead>),
 }
 
 impl Lead {
-    /// `incoming` is the channel's, in which something may have been received already.
+    /// Creates the main loop's state. `incoming` is the channel's receiver and may already hold data.
     pub fn new(incoming: Incoming) -> Self {
         Self {
             incoming,
@@ -51,24 +51,24 @@ impl Lead {
         }
     }
 
-    /// What a forked child has of it.
+    /// Returns the main loop's state for a forked child.
     pub(super) fn of_child(&mut self) -> Self {
         Self {
             incoming: Incoming::default(),
             title: self.title.take(),
-            // The node tells what a child has as of a process that is new.
+            // The node reports a child's descriptors from scratch, as for a new process.
             mirror: Mirror::default(),
             homecoming: Homecoming::default(),
         }
     }
 
-    /// Serves until the guest's end, which is the process's.
+    /// Runs the main loop until the guest terminates, which also terminates this process.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> ! {
         loop {
             match self.turn(&deputy) {
                 Ok(Next::Same) => {}
                 Ok(Next::Child(child, lead)) => {
-                    // What the parent's memory had belongs to the parent: nothing of it may be closed here.
+                    // Leak the state copied from the parent: its destructors must not close descriptors here.
                     std::mem::forget(std::mem::replace(&mut deputy, child));
                     std::mem::forget(std::mem::replace(&mut self, *lead));
                 }
@@ -88,7 +88,8 @@ impl Lead {
         }
     }
 
-    /// Why the agent closed the channel, if it has said so: sending may have failed before that was read.
+    /// Returns the agent's stated reason for closing the channel, if any. A send may fail before that message
+    /// has been read.
     fn last_words(&mut self, deputy: &Deputy) -> Option<String> {
         loop {
             while let Ok(Some(frame)) = self.incoming.next_frame() {
@@ -104,12 +105,12 @@ impl Lead {
         }
     }
 
-    /// One frame, or one wait.
+    /// Runs one iteration of the main loop: handles one frame or polls once.
     fn turn(&mut self, deputy: &Arc<Deputy>) -> Result<Next, ChannelError> {
         if let Some(frame) = self.incoming.next_frame()? {
             return self.handle(deputy, frame);
         }
-        // Without one yet, the channel stands in: it is looked at anyway.
+        // If there is no epoll instance yet, use the channel as a placeholder. It is polled anyway.
         let watched = deputy.readiness.as_fd().unwrap_or(deputy.channel.as_fd());
         let mut polls = [
             PollFd::from_borrowed_fd(deputy.channel.as_fd(), PollFlags::IN),
@@ -209,7 +210,7 @@ impl Lead {
             ToDeputy::Area => {
                 let file = self.incoming.take_descriptor()?;
                 let mut area = lock(&deputy.area);
-                // A child has it from its parent.
+                // A child has already inherited the mapping.
                 if area.is_none() {
                     match Area::map(file.as_fd()) {
                         Ok(mapped) => *area = Some(Arc::new(mapped)),
@@ -231,10 +232,11 @@ impl Lead {
             }
             ToDeputy::ReadAhead { handle } => {
                 let object = lock(&deputy.handles).get(handle);
-                // The agent reports what happens after this look, and `tell_made` what is pending. In the other order an edge could fall between the two.
+                // The agent reports events after this sample, and `tell_made` flushes the pending ones. In
+                // the opposite order an edge could be lost between the two.
                 let course = object.as_ref().map(|object| course_of(object.file.as_fd()));
                 let answer = || match &object {
-                    // What that is ready for nobody else tells.
+                    // For writable non-sockets, the deputy remains the only source of readiness events.
                     Some(object) if object.is_written() => FromDeputy::ReadAhead(Course::default()),
                     Some(object) => {
                         deputy.readiness.leave(handle, object.file.as_fd());
@@ -247,7 +249,7 @@ impl Lead {
             ToDeputy::Take { handle } => {
                 let file = self.incoming.take_descriptor()?;
                 let mut handles = lock(&deputy.handles);
-                // It may have it already: from its parent, or because it is who gave it away.
+                // The deputy may already have the handle, either by inheritance or because it was the sender.
                 if handles.get(handle).is_none() {
                     handles.insert(handle, file);
                 } else {
@@ -307,13 +309,13 @@ impl Lead {
         Ok(Next::Same)
     }
 
-    /// Shows name and arguments of the guest as the process's own.
+    /// Sets this process's command name and command line to the guest's.
     pub fn show(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8]) {
         self.show_arguments(deputy, arguments);
         show_name(name);
     }
 
-    /// Shows these arguments in a process of one thread.
+    /// Sets the visible command line without locking. The process must be single-threaded.
     pub(super) fn show_arguments_alone(&mut self, arguments: &[u8]) {
         if let Some(title) = &mut self.title {
             title.show(arguments);
@@ -322,7 +324,7 @@ impl Lead {
 
     fn show_arguments(&mut self, deputy: &Deputy, arguments: &[u8]) {
         if let Some(title) = &mut self.title {
-            // Nobody else may change the program break meanwhile.
+            // No other thread may change the program break in the meantime.
             deputy.await_starting();
             let _alone = deputy.gate.write();
             let _queue = deputy.workers.hold();
@@ -337,7 +339,8 @@ pub(super) fn show_name(name: &[u8]) {
     let _ = proc::write("self/comm", &name[..name.len().min(15)]);
 }
 
-/// Where the system's dumps have an absolute name, the deputy's must not take the place of the guest's. Only root can see to that.
+/// Chroots into `place` if `core_pattern` is an absolute path, so that the deputy's core dump does not
+/// overwrite the guest's. Works only for root.
 fn leave_dump_below(place: &Path) {
     let pattern = proc::read("sys/kernel/core_pattern").unwrap_or_default();
     if let Some(name) = pattern.trim_end().strip_prefix('/')
@@ -349,9 +352,9 @@ fn leave_dump_below(place: &Path) {
 }
 
 impl Deputy {
-    /// Dies as the guest has.
+    /// Terminates the deputy with the guest's wait status.
     fn die(&self, status: i32) -> ! {
-        // A core dump would be of the deputy, and written where the guest's own may be. The agent removes it.
+        // The deputy's core dump could overwrite the guest's, so redirect it. The agent deletes it.
         if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) {
             let place = RuntimeDir::at(&**self.dump_directory).dump_of(self.pid);
             let _ = std::fs::create_dir(&place);
@@ -361,7 +364,7 @@ impl Deputy {
         process::die(status)
     }
 
-    /// Stops as the guest would.
+    /// Stops the deputy with the guest's stop signal, and notifies the agent when it continues.
     fn stop(&self, signal: u32) {
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if let Some(&signal) = stops.iter().find(|&&stop| stop as u32 == signal) {

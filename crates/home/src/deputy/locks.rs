@@ -1,7 +1,8 @@
-//! Record locks: they belong to processes, so deputies take them.
+//! POSIX record locks. They are owned by processes, so deputies acquire them.
 //!
-//! The kernel drops all record locks that a process has on a file when it closes any descriptor of that file. A
-//! deputy therefore keeps what it was given until the guest closes one of its own descriptors of the file.
+//! The kernel releases all of a process's record locks on a file when the process closes any descriptor of
+//! that file. A deputy therefore keeps each descriptor it receives until the guest closes one of its own
+//! descriptors of the file.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,19 +14,20 @@ use crate::messages::{FromDeputy, LockRecord, LockRequest};
 use crate::sys::interrupt::Flag;
 use crate::sys::object;
 
-/// The files on which the guest has, or had, record locks: by node and access mode.
+/// The files on which the guest holds or held record locks, keyed by inode id and access mode.
 #[derive(Debug, Default)]
 pub struct LockFiles {
     files: HashMap<(u64, u32), Arc<OwnedFd>>,
 }
 
 impl LockFiles {
-    /// The guest closed a descriptor of the file.
+    /// Closes the descriptors of inode `node`, releasing its locks. Called when the guest closes a descriptor
+    /// of that file.
     pub fn remove(&mut self, node: u64) {
         self.files.retain(|&(of, _), _| of != node);
     }
 
-    /// Descriptors of files on which the guest has, or had, locks.
+    /// Returns the access mode and descriptor of each file on which the guest holds or held locks.
     pub fn open(&self) -> impl Iterator<Item = (u32, &Arc<OwnedFd>)> {
         self.files.iter().map(|((_, access), file)| (*access, file))
     }
@@ -44,10 +46,10 @@ impl LockFiles {
 }
 
 impl Deputy {
-    /// Takes, tests or drops a lock.
+    /// Acquires, tests or releases a record lock.
     pub(super) fn record_lock(self: &Arc<Self>, id: u64, request: LockRequest, file: Option<OwnedFd>) {
         let key = (request.node, request.access);
-        // A process that has come from home may have locks by way of what it had open there.
+        // A process that migrated from home may hold locks through descriptors it had open there.
         let is_object = file
             .as_ref()
             .is_some_and(|file| lock(&self.handles).has_file(file.as_fd()));
@@ -55,14 +57,16 @@ impl Deputy {
             let mut locks = lock(&self.locks);
             match file {
                 Some(file) => {
-                    // Moving a descriptor closes its former number, which would drop the locks taken through another.
+                    // Relocating a descriptor closes its old number, which would release locks acquired
+                    // through another descriptor.
                     let is_known = locks.files.keys().any(|&(node, _)| node == request.node);
                     let file = Arc::new(match is_known || is_object {
                         true => file,
                         false => super::out_of_the_way(file),
                     });
                     if let Some(old) = locks.files.insert(key, Arc::clone(&file)) {
-                        // The agent sends one only. Closing it now would drop the locks.
+                        // Should not happen: the agent sends one descriptor per key. Closing the old one
+                        // would release the locks.
                         std::mem::forget(old);
                     }
                     file

@@ -1,12 +1,14 @@
-//! The deputy's table of descriptors as others see it (`lsof`, `fuser`): what the guest has open, under the guest's numbers.
+//! Mirrors the guest's descriptor table in the deputy, so that tools such as `lsof` and `fuser` see the
+//! guest's open files under the guest's numbers.
 //!
-//! Files of home's tree are opened by the agent; the deputy has descriptors of them that only show what is open (`O_PATH`). They hold no
-//! lock and drop none when they are closed, keep nobody from executing or writing, are no reader or writer of anything, and
-//! make no event. Home objects are the deputy's own. Where one has another number than at the guest it is moved, so that there never
-//! is one more descriptor that would keep it open; what the guest has of it under further numbers is shown in that other way.
+//! Files in home's tree are opened by the agent; the deputy only holds `O_PATH` placeholders for them. A
+//! placeholder holds no lock, releases none when closed, does not block execution or writing, does not count
+//! as a reader or writer, and generates no events. Files in the handle table are really open in the deputy.
+//! They are moved to the guest's number rather than duplicated, so that no extra descriptor keeps them open.
+//! The guest's duplicates of them get placeholders.
 //!
-//! What is shown follows what the guest does by about a second, and is never asked by anybody here: if a number is taken by
-//! something else, a file is shown under another one.
+//! The mirror lags the guest by about a second and is purely informational. If a number is already in use,
+//! the file appears under a different one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -22,23 +24,23 @@ use crate::proc;
 use crate::run::device_named;
 use crate::sys::process;
 
-/// Descriptors that stay free for home objects.
+/// Number of descriptors that the mirror leaves free for new handles.
 const SPARE: usize = 64;
 
-/// What the guest has open, as the node has told, and what shows it.
+/// The guest's descriptor table as reported by the node, and the placeholders that mirror it.
 #[derive(Debug, Default)]
 pub struct Mirror {
     guest: BTreeMap<u32, Held>,
-    /// By the guest's number; its own may be another.
+    /// Placeholders, keyed by the guest's descriptor number. A placeholder's own number may differ.
     shown: BTreeMap<u32, (Held, OwnedFd)>,
-    /// Files of which there is no descriptor yet.
+    /// Guest descriptors whose files have no placeholder yet.
     missing: BTreeSet<u32>,
-    /// What the agent has been asked for.
+    /// The guest descriptor whose placeholder is currently being requested from the agent.
     asked: Option<(u32, Held)>,
 }
 
 impl Mirror {
-    /// The guest's descriptors have changed.
+    /// Applies changes in the guest's descriptor table to the mirror.
     pub fn change(&mut self, deputy: &Deputy, changes: &[DescriptorChange]) {
         for &DescriptorChange { number, now } in changes {
             match now {
@@ -69,7 +71,7 @@ impl Mirror {
         self.ask(deputy);
     }
 
-    /// The agent's answer.
+    /// Installs the placeholder that the agent returned, if it is still needed, and requests the next one.
     pub fn reached(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
         if let (Some((number, held)), Some(way)) = (self.asked.take(), way)
             && self.guest.get(&number) == Some(&held)
@@ -81,7 +83,7 @@ impl Mirror {
         self.ask(deputy);
     }
 
-    /// Asks for the next that is missing.
+    /// Requests the next missing placeholder from the agent.
     fn ask(&mut self, deputy: &Deputy) {
         while self.asked.is_none()
             && self.has_room(deputy)
@@ -94,7 +96,7 @@ impl Mirror {
         }
     }
 
-    /// Whether there may be one more descriptor that only shows something.
+    /// Returns whether the descriptor limit allows another placeholder.
     fn has_room(&self, deputy: &Deputy) -> bool {
         let (limit, _) = process::limit(libc::RLIMIT_NOFILE);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -103,7 +105,7 @@ impl Mirror {
         shown < most && lock(&deputy.handles).count() + shown + SPARE < limit
     }
 
-    /// Has home objects stand where the guest has them.
+    /// Moves the handles' descriptors to the numbers that the guest uses for them.
     fn move_objects(&mut self, deputy: &Deputy) {
         let mut numbers: HashMap<u64, Vec<u32>> = HashMap::new();
         for (&number, &held) in &self.guest {
@@ -111,7 +113,7 @@ impl Mirror {
                 numbers.entry(handle).or_default().push(number);
             }
         }
-        // One may stand where another belongs: it steps aside first.
+        // One descriptor may occupy another's target number, so the first pass moves it aside.
         for steps_aside in [true, false] {
             for (&handle, wanted) in &numbers {
                 if self.has_room(deputy) {
@@ -126,7 +128,7 @@ impl Mirror {
             return;
         };
         let own = object.file.as_raw_fd() as u32;
-        // To close a descriptor of a file drops the locks on it.
+        // Closing a descriptor of a regular file would release its record locks.
         let stays = object.sort == Sort::Regular || deputy.signals.is_named(object.file.as_fd());
         if stays || wanted.contains(&own) {
             return;
@@ -142,7 +144,7 @@ impl Mirror {
                 .flatten()
         });
         if let Some(place) = place {
-            // Operations in progress keep the former.
+            // Operations in progress keep using the old descriptor.
             let former = {
                 let mut handles = lock(&deputy.handles);
                 handles.replace(handle, place)
@@ -154,7 +156,7 @@ impl Mirror {
         }
     }
 
-    /// Shows that the guest has an object under this number as well.
+    /// Adds a placeholder at `number` for the guest's duplicate of `handle`.
     fn show_object(&mut self, deputy: &Deputy, number: u32, handle: u64) {
         let Some(object) = lock(&deputy.handles).get(handle) else {
             return;
@@ -170,7 +172,7 @@ impl Mirror {
         }
     }
 
-    /// Shows a device that the node has as well.
+    /// Adds a placeholder for a device that the guest opened locally on the node.
     fn show_device(&mut self, deputy: &Deputy, number: u32, minor: u32) {
         let Some(name) = device_named(minor).filter(|_| self.has_room(deputy)) else {
             return;
@@ -183,7 +185,7 @@ impl Mirror {
     }
 }
 
-/// The descriptor under that number if it is free, else as it was.
+/// Moves `file` to descriptor `number`. Returns it unchanged as `Err` if that number is in use.
 fn to_number(file: OwnedFd, number: u32) -> Result<OwnedFd, OwnedFd> {
     match file.as_raw_fd() == number as i32 {
         true => Ok(file),
@@ -191,8 +193,8 @@ fn to_number(file: OwnedFd, number: u32) -> Result<OwnedFd, OwnedFd> {
     }
 }
 
-/// One more descriptor of a file, of that number if it is free. Another thread may be about to get a descriptor, so none is ever
-/// replaced.
+/// Duplicates `file` to descriptor `number` if that is free. Never replaces a descriptor, because another
+/// thread may be allocating one concurrently.
 fn exactly(file: impl AsFd, number: u32) -> Option<OwnedFd> {
     let copy = rustix::io::fcntl_dupfd_cloexec(file, number as i32).ok()?;
     (copy.as_raw_fd() == number as i32).then_some(copy)

@@ -1,26 +1,27 @@
-//! A process that stands for a guest: it makes the guest's system calls, holds its descriptors, gets its signals, and
-//! dies as it dies.
+//! The deputy: the process that represents a guest at home. It executes the guest's system calls, holds its
+//! descriptors, receives its signals and exits with its status.
 //!
-//! The main thread *leads*: it waits for messages and signals, and does at once what cannot wait. What may wait is first
-//! tried without waiting; if it has to wait it goes to a worker. The main thread never waits for anything else,
-//! so that cancelling, signals and forks are never held up. It is also the thread to which signals for this pid are
-//! sent, and the one that forks, so that a child's main thread has the stack which a main thread has.
+//! The main thread waits for messages and signals and executes non-blocking requests inline. A request that
+//! may block is first attempted without blocking, then handed to a worker if necessary. The main thread never
+//! blocks on anything else, so cancellation, signals and forks are never delayed. It is also the thread that
+//! receives signals sent to this pid, and the one that forks, so that a child's main thread runs on a real
+//! main-thread stack.
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! |---|---|
 //! | [`lead`] | the main loop |
-//! | [`workers`] | threads for what waits, and cancelling it |
+//! | [`workers`] | threads for blocking calls, and cancellation |
 //! | [`calls`], [`waits`] | forwarded system calls |
 //! | [`handles`], [`operations`] | descriptors, and operations on them |
-//! | [`sockets`] | messages |
-//! | [`readiness`] | what polling programs have to know |
-//! | [`signals`] | from the kernel to the guest |
-//! | [`terminal`] | the terminal, for its user to have back |
-//! | [`user`] | what the job's user is told |
+//! | [`sockets`] | sending and receiving socket messages |
+//! | [`readiness`] | readiness events for programs that poll |
+//! | [`signals`] | forwarding signals to the guest |
+//! | [`terminal`] | restoring the user's terminal |
+//! | [`user`] | messages to the job's user |
 //! | [`locks`] | record locks |
-//! | [`mirror`] | what the guest has open, for others to see |
-//! | [`forks`], [`spares`] | children, and deputies that are ready for later ones |
-//! | [`homecoming`] | becoming the program again |
+//! | [`mirror`] | making the guest's open files visible at home |
+//! | [`forks`], [`spares`] | child deputies, including pre-forked ones |
+//! | [`homecoming`] | turning into the program when the guest migrates home |
 
 mod calls;
 mod forks;
@@ -72,28 +73,28 @@ use user::ClosedStderr;
 use waits::Children;
 use workers::Workers;
 
-/// What `afield run` knows of the job, for messages to the user.
+/// Job information from `afield run`, used for messages to the user.
 #[derive(Debug)]
 pub struct Root {
     /// The command's name.
     pub name: String,
-    /// The job's standard error, if it is a home object.
+    /// The handle of the job's standard error, if the deputy holds it.
     pub stderr: Option<u64>,
 }
 
-/// What all threads of a deputy share.
+/// State shared by all threads of a deputy.
 #[derive(Debug)]
 pub struct Deputy {
-    /// Its process id.
     pid: u32,
-    /// To the agent.
+    /// The socket connected to the agent.
     channel: OwnedFd,
-    /// Held while frames are written, so that they do not mix, and so that a signal which is taken goes ahead of a
-    /// reply that is ready.
+    /// Held while writing frames, so that they do not interleave and so that a dequeued signal is sent before
+    /// any pending reply.
     sending: Mutex<()>,
-    /// Gives the signals.
+    /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// Counts before they are taken: until the agent has heard of them, it knows so that there are some.
+    /// An eventfd incremented before signals or readiness events are dequeued, so that the agent knows that
+    /// some are in flight.
     announced: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
@@ -102,41 +103,42 @@ pub struct Deputy {
     children: Children,
     spares: Spares,
     locks: Mutex<LockFiles>,
-    /// Memory shared with an embedded node, once it has been used.
+    /// Memory shared with an embedded node, mapped on first use.
     area: Mutex<Option<Arc<Area>>>,
-    /// Workers hold it for reading except while they are in a call that waits; who has it for writing knows that no
-    /// other thread is anywhere in this program's own code.
+    /// Read-locked by workers except while they block in a system call. The write lock thus guarantees that
+    /// no other thread is running deputy code.
     gate: RwLock<()>,
-    /// The C library does not know all about this process's threads, because it was forked without it.
+    /// Whether the process descends from a raw fork that bypassed libc, leaving libc's thread bookkeeping
+    /// incomplete.
     raw: bool,
-    /// Set in the job's first process.
+    /// Job information, set only in the job's first process.
     root: Option<Root>,
     closed_stderr: ClosedStderr,
     /// The job's terminal.
     terminal: Option<Arc<Terminal>>,
-    /// Where a core dump of the deputy (not the guest's, which is on its way) does no harm.
+    /// A directory in which the deputy's own core dump cannot overwrite the guest's.
     dump_directory: Arc<PathBuf>,
 }
 
-/// What a deputy is made from.
+/// The inputs for constructing a deputy.
 #[derive(Debug)]
 pub struct Parts {
-    /// Connected to the agent.
+    /// The socket connected to the agent.
     pub channel: OwnedFd,
-    /// What the guest has from home.
+    /// The open files that the guest inherits from home.
     pub handles: Handles,
-    /// Signals that the process ignores.
+    /// The mask of signals that the process ignores.
     pub ignored: u64,
-    /// Set in the job's first process.
+    /// Job information, set only in the job's first process.
     pub root: Option<Root>,
-    /// The job's terminal, as it was at first.
+    /// The job's terminal with its initial settings.
     pub terminal: Option<Arc<Terminal>>,
-    /// Where a core dump of the deputy does no harm.
+    /// A directory in which the deputy's own core dump cannot overwrite the guest's.
     pub dump_directory: Arc<PathBuf>,
 }
 
 impl Deputy {
-    /// A deputy in a process of one thread. Every signal must be blocked already.
+    /// Creates a deputy. The process must be single-threaded and have all signals blocked.
     pub fn new(parts: Parts) -> std::io::Result<Arc<Self>> {
         Self::build(parts, Dispositions::default(), false)
     }
@@ -165,13 +167,14 @@ impl Deputy {
             terminal: parts.terminal,
             dump_directory: parts.dump_directory,
         });
-        // Before any signal that it announces. An error is the main thread's to find.
+        // The agent needs the eventfd before the first signal. The main loop detects send errors.
         let announced = Some(deputy.announced.as_fd());
         let _ = channel::send_control(deputy.channel.as_fd(), 0, &FromDeputy::Announces, announced);
         Ok(deputy)
     }
 
-    /// Sends a frame, after the signals that are here and what has become ready. Errors are the main thread's to find: it sees the channel's end.
+    /// Sends a frame after forwarding pending signals and readiness events. Errors are ignored, because the
+    /// main thread sees the channel close.
     fn send(&self, kind: Kind, id: u64, parts: &[&[u8]]) {
         let _sending = lock(&self.sending);
         let _ = self.forward_news();
@@ -186,7 +189,8 @@ impl Deputy {
         self.tell_made(id, || message, descriptor);
     }
 
-    /// Tells something that holds until others tell something: nobody does in between.
+    /// Builds and sends a message under the send lock, so that no other thread's message can make it stale in
+    /// between.
     fn tell_made<T: Borrow<FromDeputy>>(
         &self,
         id: u64,
@@ -199,8 +203,8 @@ impl Deputy {
         let _ = channel::send_control(self.channel.as_fd(), id, make().borrow(), descriptor);
     }
 
-    /// Passes on the signals that are here, and what has become ready: who hears from somebody at home looks at what that has done before. The caller
-    /// holds `sending`.
+    /// Forwards pending signals and readiness events, so that a guest that receives data from a process at
+    /// home also observes that process's earlier actions. The caller must hold `sending`.
     fn forward_news(&self) -> Result<(), ChannelError> {
         self.forward_signals()?;
         if !self.readiness.has_news() {
@@ -213,7 +217,7 @@ impl Deputy {
         })
     }
 
-    /// Passes on the signals that are here. The caller holds `sending`.
+    /// Forwards pending signals to the agent. The caller must hold `sending`.
     fn forward_signals(&self) -> Result<(), ChannelError> {
         if !self.signals.are_there() {
             return Ok(());
@@ -231,7 +235,8 @@ impl Deputy {
         })
     }
 
-    /// Takes news and passes them on, of which the agent knows meanwhile that they are there: what comes later at home does not overtake them.
+    /// Runs `pass_on`, which dequeues and forwards events, while flagging them to the agent as in flight, so
+    /// that later events at home cannot overtake them.
     fn with_announcement(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,
@@ -241,7 +246,7 @@ impl Deputy {
         channel::send_control(self.channel.as_fd(), 0, &FromDeputy::Told, None)
     }
 
-    /// Passes one on. The caller holds `sending`.
+    /// Forwards one signal unless it is a redundant child notification. The caller must hold `sending`.
     fn forward(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
         match self.children.is_news(info) {
             true => self.pass_on(info),
@@ -258,7 +263,7 @@ impl Deputy {
         self.tell(0, &FromDeputy::Log(text));
     }
 
-    /// Answers a call.
+    /// Sends the reply to a forwarded system call.
     fn answer_call(&self, id: u64, result: i64, call: &Prepared) {
         let head = CallReply {
             result: result.into(),
@@ -270,7 +275,7 @@ impl Deputy {
         self.send(Kind::CallReply, id, &parts);
     }
 
-    /// Answers a call that failed without having been made.
+    /// Replies with `errno` to a system call that was not executed.
     fn fail_call(&self, id: u64, errno: i32) {
         let head = CallReply {
             result: (-i64::from(errno)).into(),
@@ -278,12 +283,12 @@ impl Deputy {
         self.send(Kind::CallReply, id, &[head.as_bytes()]);
     }
 
-    /// Answers an operation on a home object.
+    /// Sends the reply to an operation on a handle.
     fn answer_operation(&self, id: u64, result: Result<i64, i32>, data: &[u8]) {
         self.answer_operation_with(id, result, data, Known::default());
     }
 
-    /// Answers an operation, and says what is known of the object now.
+    /// Sends the reply to an operation on a handle, including the file's current readiness.
     fn answer_operation_with(&self, id: u64, result: Result<i64, i32>, data: &[u8], known: Known) {
         let (result, data) = match result {
             Ok(value) => (value, data),
@@ -299,7 +304,7 @@ impl Deputy {
     }
 }
 
-/// Locks; what a thread that panicked left behind is as good as anything here.
+/// Locks `mutex`, ignoring poisoning: state left by a panicked thread is still usable here.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

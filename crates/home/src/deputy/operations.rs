@@ -1,4 +1,4 @@
-//! Operations on home objects.
+//! I/O and control operations on the files that the deputy holds open for its guest.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -24,40 +24,41 @@ use crate::sys::signals::Set;
 use crate::sys::{message, object, signals};
 use afield_export::files::{file_system_of, locks};
 
-/// Most bytes read at once: what fits a frame with its head.
+/// Maximum size of one read: the data must fit in a frame together with the reply header.
 const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
 
-/// An operation on an object that is open.
+/// A decoded request for an operation on an open handle.
 pub(super) struct Operation {
     id: u64,
     number: u64,
     handle: Handle,
-    /// -1 is the shared one.
+    /// The file offset, or -1 to use the shared file position.
     offset: i64,
     pub(super) argument: u64,
     pub(super) size: usize,
-    /// The guest's file does not wait.
+    /// Whether the guest's descriptor has `O_NONBLOCK` set.
     pub(super) nonblocking: bool,
-    /// On a terminal: the signals of background access that the caller would get.
+    /// For terminals: which of `SIGTTIN` and `SIGTTOU` the caller neither blocks nor ignores.
     hears: Set,
-    /// The frame; what follows its header is the operation's data.
+    /// The frame payload: a header followed by the operation's data.
     payload: Vec<u8>,
-    /// Where its contents are instead, in memory shared with the node: place and bytes.
+    /// The area, offset and length of the data, if it is in memory shared with the node rather than in the
+    /// frame.
     shared: Option<(Arc<Area>, usize, usize)>,
 }
 
-/// What has come of an operation.
+/// The result of an operation on a handle.
 pub(super) struct Outcome {
-    /// A value or an errno.
+    /// The return value or an errno.
     pub(super) result: Result<i64, i32>,
-    /// What goes along.
+    /// Data to send with the reply.
     pub(super) data: Vec<u8>,
-    /// Bits of [`note`].
+    /// Reply flags from [`note`].
     pub(super) notes: u32,
 }
 
 impl Outcome {
-    /// Without data.
+    /// Creates an outcome without data.
     pub(super) fn plain(result: Result<i64, i32>) -> Self {
         Self {
             result,
@@ -66,12 +67,12 @@ impl Outcome {
         }
     }
 
-    /// A failure.
+    /// Creates a failed outcome.
     pub(super) fn error(errno: i32) -> Self {
         Self::plain(Err(errno))
     }
 
-    /// What was read.
+    /// Creates the outcome of a read that returned `data`.
     fn read(data: Vec<u8>) -> Self {
         Self {
             result: Ok(data.len() as i64),
@@ -80,7 +81,8 @@ impl Outcome {
         }
     }
 
-    /// A failure to write. Of the signal that goes with it the node is told, which raises it.
+    /// Creates the outcome of a failed write. An accompanying `SIGPIPE` or `SIGXFSZ` is dequeued and flagged
+    /// in the reply, so that the node raises it.
     fn write_error(file: BorrowedFd<'_>, errno: i32) -> Self {
         let (signal, note) = match errno {
             libc::EPIPE if is_socket(file) => (libc::SIGPIPE, note::PIPE_SIGNAL | note::SOCKET),
@@ -105,7 +107,7 @@ impl Operation {
         self.handle.file.as_fd()
     }
 
-    /// What is to be written or sent, if it is in shared memory; the message's own otherwise.
+    /// Returns the data to write or send: the shared-memory range if there is one, otherwise `own`.
     pub(super) fn contents<'a>(&'a self, own: &'a [u8]) -> Data<'a> {
         let shared = self.shared.as_ref();
         shared
@@ -113,33 +115,33 @@ impl Operation {
             .unwrap_or_else(|| own.into())
     }
 
-    /// Where in shared memory what is read or received is to go.
+    /// Returns the shared-memory destination buffer of a read or receive, if any.
     pub(super) fn room(&self) -> Option<Room<'_>> {
         let (area, place, length) = self.shared.as_ref()?;
         area.room(*place, *length)
     }
 
-    /// Whether its contents are in shared memory.
+    /// Returns whether the operation's data is in shared memory.
     pub(super) fn is_shared(&self) -> bool {
         self.shared.is_some()
     }
 
-    /// A part of it was done before it has failed with this.
+    /// Saves an error that followed a partial transfer for the next operation on the handle.
     pub(super) fn keep_failure(&self, errno: i32) {
         self.handle.keep_failure(errno);
     }
 
-    /// The object's handle.
+    /// Returns the handle that the operation targets.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// The offset that it names.
+    /// Returns the request's offset field.
     pub(super) fn offset(&self) -> i64 {
         self.offset
     }
 
-    /// Whether the object is of a sort, and the guest's own.
+    /// Returns whether the target file is of kind `sort` and was created by the guest.
     pub(super) fn is_own(&self, sort: Sort) -> bool {
         self.handle.own && self.handle.sort == sort
     }
@@ -148,7 +150,8 @@ impl Operation {
         (self.offset >= 0).then_some(self.offset)
     }
 
-    /// Reads, writes or syncs the object. No signal interrupts that if it is a regular file: programs rely on it, and do not try again.
+    /// Runs a blocking read, write or sync. On a regular file the call is uninterruptible, because programs
+    /// rely on that and do not retry.
     fn transfer<T>(&self, worker: &mut Worker<'_>, call: impl FnOnce(&Flag) -> T) -> T {
         worker.wait(|flag| match self.handle.sort {
             Sort::Regular => call(&Flag::default()),
@@ -158,7 +161,8 @@ impl Operation {
 }
 
 impl Deputy {
-    /// Executes an operation, or has a worker do it. It is always answered, but for `Close`.
+    /// Executes a handle operation, inline or on a worker thread. Every operation except `Close` gets a
+    /// reply.
     pub(super) fn begin_operation(self: &Arc<Self>, id: u64, payload: Vec<u8>) -> Result<(), WireError> {
         let (header, _) = wire::split::<HandleHeader>(&payload, "operation")?;
         let header = *header;
@@ -327,7 +331,7 @@ impl Deputy {
                 let result = self.seal(&operation, header.flags.get());
                 self.answer_operation(id, result, &[]);
             }
-            // The agent makes these into messages of their own, or they have been dealt with.
+            // These are either translated into separate messages by the agent or already handled.
             HandleOp::Open
             | HandleOp::Share
             | HandleOp::Close
@@ -338,7 +342,7 @@ impl Deputy {
         Ok(())
     }
 
-    /// Has a worker do something whose result is answered, made again when it was interrupted for nothing.
+    /// Runs `execute` on a worker thread and replies with its outcome, retrying after a spurious `EINTR`.
     pub(super) fn in_worker(
         self: &Arc<Self>,
         operation: Operation,
@@ -364,7 +368,7 @@ impl Deputy {
         );
     }
 
-    /// Answers an operation, and tells what the object is ready for now.
+    /// Replies to an operation, including the file's current readiness.
     pub(super) fn answer_object(&self, operation: &Operation, outcome: Outcome) {
         let known = self.readiness.after(operation.number, operation.file());
         let known = Known {
@@ -380,7 +384,8 @@ impl Deputy {
         }
     }
 
-    /// Where in shared memory an operation has its contents. Files with an offset do not have them there.
+    /// Validates and returns the shared-memory range of an operation's data, if any. Regular files never use
+    /// shared memory.
     fn shared_memory(
         &self,
         header: &HandleHeader,
@@ -401,7 +406,7 @@ impl Deputy {
         if !moves || handle.sort == Sort::Regular {
             return Err(libc::EINVAL);
         }
-        // Without it there was no memory left to map it.
+        // The area is missing only if mapping it failed for lack of memory.
         let area = lock(&self.area).clone().ok_or(libc::ENOMEM)?;
         match area.data(place, length) {
             Some(_) => Ok(Some((area, place, length))),
@@ -450,14 +455,14 @@ impl Deputy {
             &Room::from(&mut bytes[..]),
             operation.position(),
         ) {
-            // Of a file it may be only the part that is in memory.
+            // On a regular file, a short read may cover only the part in the page cache.
             Ok(count) if operation.handle.sort != Sort::Regular || count == bytes.len() => {
                 bytes.truncate(count);
                 return self.answer_object(&operation, Outcome::read(bytes));
             }
             Ok(count) => done = count,
             Err(libc::EOPNOTSUPP) if operation.nonblocking && never_waits(operation.file()) => {
-                // A FIFO that was opened so. What its end looks like only it can say.
+                // A FIFO opened with `O_NONBLOCK`. Only a real read can tell whether it is at end of file.
                 let outcome = match rustix::io::read(operation.file(), &mut bytes[..]) {
                     Ok(count) => {
                         bytes.truncate(count);
@@ -477,11 +482,11 @@ impl Deputy {
             }
             Err(errno) => return self.answer_object(&operation, Outcome::error(errno)),
         }
-        // What was read already has moved the shared offset, and is kept.
+        // Keep the bytes already read: they have advanced the shared file position.
         bytes.truncate(done);
         bytes.shrink_to_fit();
         self.in_worker(operation, move |_, worker, operation| {
-            // Fresh memory is not touched before the kernel fills it.
+            // Freshly allocated pages stay untouched until the kernel fills them.
             let kept = &bytes;
             let mut bytes = vec![0u8; operation.size];
             bytes[..done].copy_from_slice(kept);
@@ -503,7 +508,8 @@ impl Deputy {
         });
     }
 
-    /// Whether the terminal may be used at all comes before whether there is something to read: the kernel decides both.
+    /// Reads from a terminal on a worker thread. The kernel checks job-control access first, then whether
+    /// input is available.
     fn read_terminal(self: &Arc<Self>, operation: Operation) {
         self.in_worker(operation, move |deputy, worker, operation| {
             if operation.nonblocking
@@ -535,7 +541,7 @@ impl Deputy {
 
     fn begin_write(self: &Arc<Self>, operation: Operation) {
         if operation.size == 1 {
-            // Not by a worker: whoever hears of something after that finds it there.
+            // Write inline, so that the data is in the file before any later message takes effect.
             return self.answer_object(&operation, write_stored(&operation));
         }
         if operation.handle.sort == Sort::Terminal {
@@ -578,7 +584,7 @@ impl Deputy {
         );
     }
 
-    /// Writes as a blocking `write` does: all of it, unless there is an error or an interruption.
+    /// Writes all data like a blocking `write`, stopping early only on an error or interruption.
     fn write_all(&self, worker: &mut Worker<'_>, operation: &Operation, mut done: usize) -> Outcome {
         let data = operation.contents(operation.data());
         loop {
@@ -604,7 +610,8 @@ impl Deputy {
             match result {
                 Ok(count) => {
                     done += count;
-                    // A file that takes less is full or at a limit, which the next write will tell the guest.
+                    // A short write means the file is full or at a limit, which the guest's next write will
+                    // report.
                     let whole = done == data.length() || count == 0;
                     if whole || operation.nonblocking || worker.cancelled() {
                         return Outcome::plain(Ok(done as i64));
@@ -613,7 +620,7 @@ impl Deputy {
                 Err(libc::EINTR) if !worker.cancelled() && signals::catches() == catches => {}
                 Err(errno) if done > 0 => {
                     operation.keep_failure(errno);
-                    // The next call raises it again.
+                    // Discard the signal. The next write raises it again.
                     let _ = Outcome::write_error(operation.file(), errno);
                     return Outcome::plain(Ok(done as i64));
                 }
@@ -623,7 +630,7 @@ impl Deputy {
         }
     }
 
-    /// Does something with the object; if it is a terminal, as a process to which job control applies.
+    /// Runs `access`, subject to job control if the operation's file is a terminal.
     fn with_terminal<T>(&self, operation: &Operation, access: impl FnOnce() -> T) -> T {
         if operation.handle.sort != Sort::Terminal {
             return access();
@@ -673,7 +680,8 @@ impl Deputy {
         self.answer_operation_with(operation.id, Ok(i64::from(found.bits())), &[], known);
     }
 
-    /// Opens a file, which may wait for a partner. Without flags it is open.
+    /// Opens `file` as `handle` on a worker thread, since opening may block (a FIFO, for example). If `flags`
+    /// is `None`, `file` is already open.
     pub(super) fn open(
         self: &Arc<Self>,
         id: u64,
@@ -693,7 +701,7 @@ impl Deputy {
             drop(occupied);
             let result = opened.inspect(|opened| {
                 if let Ok(offset) = u64::try_from(offset) {
-                    // What has no offset needs none.
+                    // Ignore errors: an unseekable file needs no offset.
                     let _ = rustix::fs::seek(opened, SeekFrom::Start(offset));
                 }
             });
@@ -714,7 +722,7 @@ impl Deputy {
     }
 }
 
-/// Opens the file to which a descriptor is a way. To be a way may be all that is wanted of it.
+/// Reopens the `O_PATH` descriptor `way` with `flags`. Returns it unchanged if `flags` contains `O_PATH`.
 fn open_way(worker: &mut Worker<'_>, way: OwnedFd, flags: u32) -> Result<OwnedFd, i32> {
     if flags & libc::O_PATH as u32 != 0 {
         return Ok(way);
@@ -728,13 +736,13 @@ fn open_way(worker: &mut Worker<'_>, way: OwnedFd, flags: u32) -> Result<OwnedFd
     }
 }
 
-/// Writes what was stored into a mapping: as far as the file reaches, whoever has cut it since.
+/// Writes back data from a shared mapping. Never extends the file, which may have been truncated since.
 fn write_stored(operation: &Operation) -> Outcome {
     let data = operation.contents(operation.data());
     let length = data.length();
     let flags = rustix::fs::fcntl_getfl(operation.file()).unwrap_or(OFlags::APPEND);
     let Some(position) = operation.position().filter(|_| !flags.contains(OFlags::APPEND)) else {
-        // It would go to the file's end.
+        // With `O_APPEND` the data would land at the end of the file.
         return Outcome::error(libc::EIO);
     };
     let size = rustix::fs::fstat(operation.file()).map_or(0, |status| status.st_size);
@@ -753,7 +761,7 @@ fn write_stored(operation: &Operation) -> Outcome {
     Outcome::plain(Ok(length as i64))
 }
 
-/// The signals of background access that a caller with these flags would get.
+/// Returns which of `SIGTTIN` and `SIGTTOU` the caller would receive, according to the request's `flags`.
 fn hears(flags: u32) -> Set {
     let mut set = 0;
     for (signal, deaf) in [
@@ -767,7 +775,8 @@ fn hears(flags: u32) -> Set {
     set
 }
 
-/// Tests, takes or drops a lock of the object's, by the deputy itself, so that it is the process's.
+/// Tests, acquires or releases a lock on a handle's file. The deputy makes the call so that the right process
+/// owns the lock.
 fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
     let Ok((request, _)) = LockRequest::read_from_prefix(operation.data()) else {
         return Outcome::error(libc::EINVAL);
@@ -801,7 +810,7 @@ fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
     }
 }
 
-/// True if the open file itself is non-blocking.
+/// Returns whether the open file description at home has `O_NONBLOCK` set.
 pub(super) fn never_waits(file: std::os::fd::BorrowedFd<'_>) -> bool {
     rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags.contains(rustix::fs::OFlags::NONBLOCK))
 }

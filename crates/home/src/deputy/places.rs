@@ -1,21 +1,22 @@
-//! Where a deputy's own descriptors are: above those that a job usually has.
+//! Keeps the deputy's internal descriptors above the numbers that a job normally uses.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::process::{Resource, getrlimit};
 
-/// The kernel's table grows with the highest number and is copied at every fork, so they are not at the very top.
+/// Lowest number for internal descriptors. Not higher, because the kernel's descriptor table grows with the
+/// highest number and is copied on every fork.
 const FIRST: u64 = 220;
 
-/// Room for all of them below a low limit.
+/// Number of slots reserved for internal descriptors below a low `RLIMIT_NOFILE`.
 const COUNT_MAX: u64 = 24;
 
-/// Moves a descriptor there; close-on-exec. If that is not possible it stays where it is.
+/// Moves a descriptor to the high-numbered internal range, close-on-exec. Returns the original on failure.
 pub fn out_of_the_way(descriptor: OwnedFd) -> OwnedFd {
     copy_out_of_the_way(&descriptor).unwrap_or(descriptor)
 }
 
-/// One more descriptor, there; close-on-exec.
+/// Duplicates a descriptor into the high-numbered internal range, close-on-exec.
 pub fn copy_out_of_the_way(descriptor: impl AsFd) -> Option<OwnedFd> {
     rustix::io::fcntl_dupfd_cloexec(descriptor, first()).ok()
 }

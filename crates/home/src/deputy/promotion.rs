@@ -1,8 +1,8 @@
-//! What of a node's own becomes home's: pipes, pairs of sockets, event counters and memory files; and what is like a guest's timer or signal
-//! descriptor.
+//! Promotion of node-local objects to home: recreates pipes, socket pairs, eventfds and memfds, and
+//! equivalents of a guest's timerfds and signalfds.
 //!
-//! A guest passes it to a process at home. How many there can be is bounded by the deputy's own limit on descriptors, and what is in
-//! them by a frame.
+//! Promotion is needed when a guest passes such an object to a process at home. The number of objects is
+//! bounded by the deputy's descriptor limit, and their contents by the frame size.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -19,7 +19,7 @@ use super::{Deputy, lock};
 use crate::proc;
 
 impl Deputy {
-    /// Makes something, whose ends get handles.
+    /// Creates the object described by `payload` and registers its ends as handles.
     pub(super) fn make(&self, payload: &[u8]) -> Result<Result<i64, i32>, WireError> {
         let (_, data) = wire::split::<HandleHeader>(payload, "operation")?;
         let (making, contents) = wire::split::<Making>(data, "making")?;
@@ -47,7 +47,7 @@ impl Deputy {
         Ok(Ok(0))
     }
 
-    /// Makes an `epoll` instance that watches objects.
+    /// Creates an `epoll` instance that watches the given handles.
     fn watches(&self, making: &Making, watched: &[Watched]) -> Result<Made, Errno> {
         let instance = epoll::create(CreateFlags::CLOEXEC)?;
         for watched in watched {
@@ -59,7 +59,7 @@ impl Deputy {
         Ok([Some(instance), None])
     }
 
-    /// Gives a memory file its mode and its seals; from now on it is as the guest's is.
+    /// Applies the mode and seals of the guest's memfd to its copy at home, completing the promotion.
     pub(super) fn seal(&self, operation: &Operation, flags: u32) -> Result<i64, i32> {
         if !operation.is_own(Sort::Regular) {
             return Err(libc::EINVAL);
@@ -76,7 +76,7 @@ impl Deputy {
 fn sealed(operation: &Operation, seals: SealFlags, mode: Mode, flags: OFlags) -> Result<OwnedFd, Errno> {
     let file = operation.file();
     let access = flags & OFlags::from_bits_retain(libc::O_ACCMODE as u32);
-    // Before the mode says otherwise.
+    // Reopen first, since the new mode may forbid it.
     let (directory, path) = proc::place(&format!("self/fd/{}", file.as_raw_fd()));
     let again = rustix::fs::openat(directory, &*path, access | OFlags::CLOEXEC, Mode::empty())?;
     rustix::fs::fchmod(file, mode)?;

@@ -1,9 +1,10 @@
-//! Which home objects are ready: told to the node ahead of being asked, so that polling costs no round trip.
+//! Pushes the readiness of the deputy's open files to the node, so that polling needs no round trip.
 //!
-//! An object is *polled* once the guest has asked for its readiness. From then on, after every operation on it, its readiness goes
-//! along with the reply, and what it is not ready for is watched: [`FromDeputy::Ready`](crate::messages::FromDeputy::Ready)
-//! follows when it comes. So the node always knows. That holds for objects that guests have opened themselves; of others somebody
-//! else at home may take what there was to read, so they are asked for every time.
+//! Tracking starts when the guest first polls a file. From then on every reply to an operation on the file
+//! includes its readiness, and the events that are not ready are watched:
+//! [`FromDeputy::Ready`](crate::messages::FromDeputy::Ready) is sent when one occurs. The node's view thus
+//! stays current. This applies only to files that guests opened themselves. For other files, another process
+//! at home may consume the input, so the node queries them on every poll.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -18,23 +19,23 @@ use super::{lock, out_of_the_way};
 use crate::messages::FromDeputy;
 use crate::sys::stream::{self, Course};
 
-/// Most objects watched for one guest. More are asked for every time and wait in vain only for what no program waits for
-/// with so many descriptors.
+/// Maximum number of files watched for one guest. Further files are queried on every poll and get no wakeups;
+/// no realistic program waits on so many descriptors.
 const WATCHED_MAX: usize = 1 << 20;
 
 const EVENTS: usize = 64;
 
-/// What is watched.
+/// Tracks the readiness of the files that the guest polls.
 #[derive(Debug, Default)]
 pub struct Readiness {
-    /// Made when the guest first polls something: most guests poll nothing of home's.
+    /// The epoll instance, created on the first poll because most guests never poll a file at home.
     epoll: OnceLock<OwnedFd>,
     watched: Mutex<Watched>,
-    /// What the agent watches.
+    /// Handles whose readiness the agent watches instead of the deputy.
     left: Mutex<HashSet<u64>>,
 }
 
-/// All that is watched. Whoever looks at a watched object holds this, so that looks have an order.
+/// The set of watched files. Its lock is held while readiness is sampled, so that samples are ordered.
 #[derive(Debug, Default)]
 struct Watched {
     objects: HashMap<u64, Watch>,
@@ -43,20 +44,20 @@ struct Watched {
 
 #[derive(Debug, Clone, Copy)]
 struct Watch {
-    /// What will be told.
+    /// The events that trigger a notification.
     armed: PollFlags,
-    /// Everything is told, as often as it comes.
+    /// Whether the watch is edge-triggered, reporting every occurrence of every event.
     edge: bool,
 }
 
-/// What one look at an object says to the node.
+/// A sample of a file's readiness, as reported to the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Known {
-    /// `POLL*`.
+    /// The ready events, as `POLL*` bits.
     pub ready: u32,
-    /// [`note::READY`] or nothing.
+    /// [`note::READY`] if the sample is valid, otherwise 0.
     pub notes: u32,
-    /// The number of the look.
+    /// The sample's sequence number.
     pub look: u32,
 }
 
@@ -69,12 +70,12 @@ fn broken() -> PollFlags {
 }
 
 impl Readiness {
-    /// Readable when there is something to tell.
+    /// Returns the epoll descriptor, if created. It is readable when events are pending.
     pub fn as_fd(&self) -> Option<BorrowedFd<'_>> {
         self.epoll.get().map(AsFd::as_fd)
     }
 
-    /// Before the guest first polls something: what is readable when there is something to tell.
+    /// Creates the epoll instance before the guest's first poll. Returns `None` if it already exists.
     pub fn begin(&self) -> io::Result<Option<&OwnedFd>> {
         if self.epoll.get().is_some() {
             return Ok(None);
@@ -83,14 +84,14 @@ impl Readiness {
         Ok(Some(self.epoll.get_or_init(|| made)))
     }
 
-    /// Whether there is something to tell.
+    /// Returns whether readiness events are pending.
     pub fn has_news(&self) -> bool {
         self.as_fd()
             .is_some_and(|epoll| !ready_for(epoll, PollFlags::IN).is_empty())
     }
 
-    /// The guest asks what the object is ready for, and wants to be told of `events` that are not there if `notify`; with
-    /// `edge` of everything, from now on.
+    /// Polls `file` for the guest. With `notify`, arms a notification for those `events` that are not ready.
+    /// With `edge`, reports all events from now on.
     pub fn ask(
         &self,
         handle: u64,
@@ -119,7 +120,7 @@ impl Readiness {
         (ready, known)
     }
 
-    /// What goes along with the reply to an operation.
+    /// Returns the readiness sample to include in the reply to an operation on `handle`.
     pub fn after(&self, handle: u64, file: BorrowedFd<'_>) -> Known {
         if !self.is_told(handle) {
             return Known::default();
@@ -132,9 +133,10 @@ impl Readiness {
         self.settle(&mut watched, handle, file, ready)
     }
 
-    /// Has what is not there watched, after the look: what came in between is told at once.
+    /// Arms the events missing from `ready` and returns the numbered sample. Events that occurred since
+    /// sampling fire immediately.
     fn settle(&self, watched: &mut Watched, handle: u64, file: BorrowedFd<'_>, ready: PollFlags) -> Known {
-        // Of a broken connection everything would be told for ever.
+        // A broken connection would report events endlessly.
         if ready.intersects(broken()) || !self.arm(watched, handle, file, watched_events() - ready, false) {
             return Known::default();
         }
@@ -146,7 +148,7 @@ impl Readiness {
         }
     }
 
-    /// True if all `events` will be told.
+    /// Adds `events` to the watch on `file`. Returns whether they will all be reported.
     fn arm(
         &self,
         watched: &mut Watched,
@@ -184,51 +186,52 @@ impl Readiness {
         }
     }
 
-    /// Whether the node is told of its readiness unasked.
+    /// Returns whether the deputy pushes the readiness of `handle` to the node unsolicited.
     fn is_told(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && !lock(&self.left).contains(&handle)
     }
 
-    /// What has been left to the agent, for a child to know.
+    /// Returns the handles that the agent watches, for a child deputy to inherit.
     pub fn left(&self) -> HashSet<u64> {
         lock(&self.left).clone()
     }
 
-    /// The same in the child.
+    /// Installs the parent's set of agent-watched handles in a child deputy.
     pub fn inherit(&self, left: HashSet<u64>) {
         *lock(&self.left) = left;
     }
 
-    /// Leaves a connection to the agent: only what is asked for is told from now on.
+    /// Delegates watching a connection to the agent. The deputy then reports only explicitly requested
+    /// events.
     pub fn leave(&self, handle: u64, file: BorrowedFd<'_>) {
         self.forget(handle, file);
         lock(&self.left).insert(handle);
     }
 
-    /// The object is closed.
+    /// Stops watching a handle that is being closed.
     pub fn forget(&self, handle: u64, file: BorrowedFd<'_>) {
         lock(&self.left).remove(&handle);
         if lock(&self.watched).objects.remove(&handle).is_some()
             && let Some(epoll) = self.epoll.get()
         {
-            // Others may have the same open file: closing it here does not end the watching.
+            // Closing alone does not remove the epoll entry while others share the open file description.
             let _ = epoll::delete(epoll, file);
         }
     }
 
-    /// Another descriptor stands for the object from now on: what is watched is found by descriptors.
+    /// Moves a handle's watch to a new descriptor, since epoll entries are keyed by descriptor number.
     pub fn moved(&self, handle: u64, from: BorrowedFd<'_>, to: BorrowedFd<'_>) {
         let watched = lock(&self.watched);
         if let (Some(epoll), Some(watch)) = (self.epoll.get(), watched.objects.get(&handle)) {
             let data = epoll::EventData::new_u64(handle);
-            // If that fails it goes on being told as it is.
+            // On failure the old entry continues to report events.
             if epoll::add(epoll, to, data, flags(watch.armed, watch.edge)).is_ok() {
                 let _ = epoll::delete(epoll, from);
             }
         }
     }
 
-    /// Gives what there is to tell. `file` finds a handle's object.
+    /// Drains pending events and returns the notifications to send. `file` maps a handle to its descriptor.
     pub fn take(&self, file: impl Fn(u64) -> Option<std::sync::Arc<OwnedFd>>) -> Vec<FromDeputy> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {
@@ -252,7 +255,7 @@ impl Readiness {
             let Some(watch) = objects.get_mut(&handle) else {
                 continue;
             };
-            // An operation may have taken what there was, and have said so.
+            // Sample again: an operation may already have consumed the input and reported that.
             let known = self.is_told(handle);
             let asked = if known { watched_events() } else { watch.armed };
             let ready = ready_for(file.as_fd(), asked);
@@ -263,7 +266,7 @@ impl Readiness {
                     (false, true) => watched_events() - ready,
                     (false, false) => watch.armed - ready,
                 };
-                // It told once; what is still missing has to be asked for again.
+                // The watch is one-shot, so re-arm the events that are still missing.
                 if !watch.armed.is_empty() {
                     let data = epoll::EventData::new_u64(handle);
                     let _ = epoll::modify(epoll, &*file, data, flags(watch.armed, false));
@@ -291,12 +294,12 @@ fn flags(events: PollFlags, edge: bool) -> epoll::EventFlags {
     epoll::EventFlags::from_bits_retain(u32::from(events.bits())) | mode
 }
 
-/// A connection's course so far.
+/// Returns a snapshot of a connection's progress and readiness.
 pub fn course_of(file: BorrowedFd<'_>) -> Course {
     stream::course(file, ready_for(file, watched_events()).bits())
 }
 
-/// What the object is ready for now.
+/// Polls `file` for `events` without blocking.
 pub fn ready_for(file: BorrowedFd<'_>, events: PollFlags) -> PollFlags {
     let mut polls = [PollFd::from_borrowed_fd(file, events)];
     let now = Timespec {

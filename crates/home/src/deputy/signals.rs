@@ -1,12 +1,14 @@
-//! Signals: from the kernel to the guest.
+//! Forwards signals from home's kernel to the guest.
 //!
-//! Deputies keep every signal blocked (except the two that cannot be, and one reserved for cancelling) and take them from a `signalfd`. Each
-//! goes to the node with its siginfo, ahead of any reply sent later. A call that might signal its caller is followed by a look at the
-//! `signalfd` before its reply, so a signal to oneself is delivered before the call returns, as natively.
+//! A deputy blocks every signal (except the two unblockable ones and one reserved for cancellation) and reads
+//! them from a `signalfd`. Each signal is sent to the node with its siginfo, ahead of any later reply. The
+//! `signalfd` is checked before replying to a call that might signal its caller, so a self-directed signal is
+//! delivered before the call returns, as it is natively.
 //!
-//! Handlers and masks are the node's. Home's kernel looks at the disposition of four signals in the deputy: of `SIGTSTP`, `SIGTTIN` and
-//! `SIGTTOU` for what the deputy does later, so home is told and not waited for (`ignores`); of `SIGCHLD` when a child's deputy ends or stops,
-//! so home is waited for if that makes a difference.
+//! Handlers and masks live on the node. Home's kernel consults the deputy's disposition of only four signals.
+//! `SIGTSTP`, `SIGTTIN` and `SIGTTOU` matter only for the deputy's later actions, so the node reports changes
+//! asynchronously (`ignores`). `SIGCHLD` matters whenever a child's deputy exits or stops, so the node waits
+//! for home if a change affects that.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,25 +23,26 @@ use serde::{Deserialize, Serialize};
 use super::{lock, out_of_the_way};
 use crate::sys::signals::{self, Disposition, INFO_BYTES, Set, only};
 
-/// Signals taken at one look.
+/// Maximum number of signals read from the `signalfd` at once.
 const BATCH: usize = 8;
 
-/// `si_code` of signals that the kernel sends by itself.
+/// `si_code` of kernel-generated signals.
 const SI_KERNEL: i32 = 0x80;
 
-/// Gives the signals that arrive.
+/// The deputy's `signalfd` and related state.
 #[derive(Debug)]
 pub struct SignalDescriptor {
     descriptor: OwnedFd,
-    /// Threads that have `SIGTTIN`, and that have `SIGTTOU`, unblocked; see [`SignalDescriptor::with_job_control`].
+    /// Number of threads that have `SIGTTIN` and `SIGTTOU` unblocked, respectively; see
+    /// [`SignalDescriptor::with_job_control`].
     job_control: Mutex<[u32; 2]>,
-    /// The guest's numbers of descriptors of which signals tell (`O_ASYNC`), by the deputy's.
+    /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
     names: Mutex<HashMap<RawFd, i32>>,
 }
 
-/// What signals say that the kernel sends when a descriptor is ready: `POLL_IN` to `POLL_HUP`.
+/// The `si_code` values of I/O readiness signals: `POLL_IN` to `POLL_HUP`.
 const READY_CODES: std::ops::RangeInclusive<i32> = 1..=6;
-/// For which of them these codes mean something else.
+/// Signals for which the values in `READY_CODES` have a different meaning.
 const OTHERS: Set = only(libc::SIGCHLD)
     | only(libc::SIGILL)
     | only(libc::SIGFPE)
@@ -47,14 +50,14 @@ const OTHERS: Set = only(libc::SIGCHLD)
     | only(libc::SIGBUS)
     | only(libc::SIGTRAP)
     | only(libc::SIGSYS);
-/// Offset of `si_fd`.
+/// Offset of `si_fd` in `siginfo_t`.
 const DESCRIPTOR: usize = 24;
 
-/// What the kernel sends to a process that uses its terminal from the background.
+/// The signals sent to a process that accesses its terminal from the background.
 const BACKGROUND: Set = 1 << (libc::SIGTTIN - 1) | 1 << (libc::SIGTTOU - 1);
 
 impl SignalDescriptor {
-    /// For the calling process.
+    /// Creates a `signalfd` for the calling process.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             descriptor: out_of_the_way(signals::descriptor(signals::ALL)?),
@@ -63,12 +66,12 @@ impl SignalDescriptor {
         })
     }
 
-    /// The descriptor, to wait on.
+    /// Returns the `signalfd`, for polling.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.descriptor.as_fd()
     }
 
-    /// Whether there are signals for the calling thread or the process.
+    /// Returns whether signals are pending for the calling thread or the process.
     pub fn are_there(&self) -> bool {
         let now = Timespec {
             tv_sec: 0,
@@ -78,7 +81,7 @@ impl SignalDescriptor {
         signals::have_caught() || !matches!(poll(&mut polls, Some(&now)), Ok(0))
     }
 
-    /// Takes all signals that are here for the calling thread or the process.
+    /// Dequeues all signals pending for the calling thread or the process and passes them to `each`.
     pub fn take<E>(&self, mut each: impl FnMut(&[u8; INFO_BYTES]) -> Result<(), E>) -> Result<(), E> {
         let caught = signals::take_caught();
         for signal in 1..=64 {
@@ -94,7 +97,7 @@ impl SignalDescriptor {
             let count = match rustix::io::read(&self.descriptor, &mut bytes) {
                 Ok(count) => count,
                 Err(Errno::INTR) => continue,
-                // EAGAIN: no more.
+                // `EAGAIN`: the queue is empty.
                 Err(_) => return Ok(()),
             };
             let (infos, _) = bytes[..count].as_chunks::<INFO_BYTES>();
@@ -109,12 +112,13 @@ impl SignalDescriptor {
         }
     }
 
-    /// Signals will tell of this descriptor, which is the guest's of that number.
+    /// Records the guest's descriptor `number` for `file`, to be reported in `si_fd` of `O_ASYNC` signals.
     pub fn name(&self, file: BorrowedFd<'_>, number: i32) {
         lock(&self.names).insert(file.as_raw_fd(), number);
     }
 
-    /// Whether signals may tell of this descriptor: the kernel goes on doing so by its number.
+    /// Returns whether `O_ASYNC` signals may refer to `file`. The kernel keeps reporting its original
+    /// descriptor number.
     pub fn is_named(&self, file: BorrowedFd<'_>) -> bool {
         lock(&self.names).contains_key(&file.as_raw_fd())
     }
@@ -129,9 +133,9 @@ impl SignalDescriptor {
         }
     }
 
-    /// Does something with a terminal as a process that hears the signals of background access which `catch` has: the kernel
-    /// judges by that whether such access is signalled, refused or allowed. They are caught meanwhile, not taken from the
-    /// descriptor, so that the access ends when one comes.
+    /// Runs a terminal access with those of `SIGTTIN` and `SIGTTOU` that are in `catch` unblocked. The kernel
+    /// uses this to decide whether background access is signalled, refused or allowed. The signals go to a
+    /// handler instead of the `signalfd` for the duration, so that they interrupt the access.
     pub fn with_job_control<T>(&self, catch: Set, access: impl FnOnce() -> T) -> T {
         let catch = catch & BACKGROUND;
         if catch == 0 {
@@ -145,7 +149,8 @@ impl SignalDescriptor {
         result
     }
 
-    /// Changes how many threads have each of these signals unblocked, and what becomes of the signals with it.
+    /// Updates the count of threads that have each signal in `catch` unblocked, and adjusts its disposition
+    /// and the `signalfd` mask to match.
     fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
         let mut users = lock(&self.job_control);
         let mut caught = 0;
@@ -171,27 +176,27 @@ impl SignalDescriptor {
     }
 }
 
-/// What the guest wants to become of signals whose disposition home's kernel looks at.
+/// The guest's dispositions of the signals whose disposition affects home's kernel.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Dispositions {
-    /// Those that it ignores.
+    /// The signals that the guest ignores.
     ignored: Set,
-    /// `SA_NOCLDWAIT` and `SA_NOCLDSTOP`, as it has set them for `SIGCHLD`.
+    /// The guest's `SA_NOCLDWAIT` and `SA_NOCLDSTOP` flags for `SIGCHLD`.
     of_children: i32,
 }
 
 impl Dispositions {
-    /// Ignored from the start.
+    /// Records signals that were already ignored at startup.
     pub fn add_ignored(&mut self, ignored: Set) {
         self.ignored |= ignored;
     }
 
-    /// Whether the guest ignores it.
+    /// Returns whether the guest ignores `signal`.
     pub fn ignores(&self, signal: i32) -> bool {
         self.ignored & only(signal) != 0
     }
 
-    /// `rt_sigaction` with the kernel's structure.
+    /// Applies an `rt_sigaction` call. `action` is the kernel's `struct sigaction`.
     pub fn set(&mut self, signal: i32, action: &[u8]) -> Result<(), i32> {
         let (Some((handler, rest)), true) = (action.split_first_chunk::<8>(), (1..=64).contains(&signal))
         else {
@@ -206,7 +211,7 @@ impl Dispositions {
             .map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL))
     }
 
-    /// A signal is ignored from now on, or not; with these flags, as far as home's kernel looks at them.
+    /// Sets whether `signal` is ignored. `kept` holds the `SA_*` flags that affect home's kernel.
     pub fn set_ignored(&mut self, signal: i32, ignore: bool, kept: i32) -> std::io::Result<()> {
         if signal == libc::SIGCHLD {
             self.of_children = kept;
@@ -224,12 +229,12 @@ impl Dispositions {
         signals::set_disposition(signal, disposition, kept)
     }
 
-    /// Whether it is signalled when a child stops or goes on.
+    /// Returns whether the guest receives `SIGCHLD` when a child stops or continues.
     pub fn hears_stops(&self) -> bool {
         self.of_children & libc::SA_NOCLDSTOP == 0
     }
 
-    /// The same in a process that was forked before they were so.
+    /// Installs these dispositions in a process that was forked before they were set.
     pub fn put_in_force(mut self) {
         for signal in [libc::SIGCHLD, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
             let kept = if signal == libc::SIGCHLD {
@@ -241,7 +246,7 @@ impl Dispositions {
         }
     }
 
-    /// The guest is another program: what was handled has its default again; what was ignored still is.
+    /// Applies `execve` semantics: handled signals revert to their default, and ignored ones stay ignored.
     pub fn reset(&mut self) {
         if !self.ignores(libc::SIGCHLD) {
             self.of_children = 0;

@@ -1,6 +1,7 @@
-//! Sending and receiving messages.
+//! Sending and receiving socket messages on behalf of the guest.
 //!
-//! As all operations, they are first tried without waiting. What has to wait goes on in a worker, from where the trial came to.
+//! Like other operations, these are first attempted without blocking. If the call would block, a worker
+//! thread resumes where the attempt stopped.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -22,24 +23,24 @@ const DONTWAIT: u32 = libc::MSG_DONTWAIT as u32;
 const WAITALL: u32 = libc::MSG_WAITALL as u32;
 const WAITFORONE: u32 = libc::MSG_WAITFORONE as u32;
 
-/// How far an operation has come.
+/// The result of one attempt to advance a send or receive.
 enum Step<T> {
     Done(T),
-    /// The rest has to wait.
+    /// The remainder would block.
     Waits,
 }
 
-/// Messages on their way out.
+/// The progress of a send operation.
 struct Sending {
-    /// Files that go along.
+    /// Descriptors to pass with `SCM_RIGHTS`.
     files: Vec<Arc<OwnedFd>>,
-    /// Whole messages that are gone: what the kernel said of their lengths.
+    /// The byte count that the kernel returned for each completed message.
     counts: Vec<u32>,
-    /// Bytes of the next one that are gone.
+    /// Number of bytes of the current message already sent.
     done: usize,
 }
 
-/// Messages that have come.
+/// The messages and descriptors that a receive operation has collected so far.
 #[derive(Default)]
 struct Receiving {
     boxes: Vec<(Letterbox, usize)>,
@@ -83,7 +84,7 @@ impl Deputy {
         self.in_worker(operation, move |_, worker, operation| {
             let waited = wait(worker, |flag| match sending.go_on(operation, flag, 0) {
                 Step::Done(outcome) => outcome,
-                // Only with a time-out on the socket.
+                // Possible only if the socket has a timeout.
                 Step::Waits => sending.outcome(operation, libc::EAGAIN),
             });
             interrupted(waited, operation, libc::SO_SNDTIMEO)
@@ -91,7 +92,7 @@ impl Deputy {
         Ok(())
     }
 
-    /// What goes along with a message.
+    /// Resolves an object passed with a message to a descriptor at home.
     fn passed(&self, object: &Passed) -> Result<Arc<OwnedFd>, i32> {
         match object {
             Passed::Handle(handle) => {
@@ -106,7 +107,7 @@ impl Deputy {
                     | libc::O_PATH
                     | libc::O_NOFOLLOW;
                 let flags = OFlags::from_bits_retain(*flags & kept as u32) | OFlags::CLOEXEC | OFlags::NOCTTY;
-                // What could wait for a partner does not: it has been opened before.
+                // `O_NONBLOCK` avoids waiting for a FIFO's peer: the guest has already opened the file.
                 let opened = rustix::fs::open(path.as_slice(), flags | OFlags::NONBLOCK, Mode::empty())
                     .map_err(rustix::io::Errno::raw_os_error)?;
                 if !flags.contains(OFlags::NONBLOCK | OFlags::PATH) {
@@ -142,7 +143,7 @@ impl Deputy {
         let mut receiving = Receiving::default();
         let flags = operation.argument as u32;
         let waits = flags & DONTWAIT == 0 && !never_waits(operation.file());
-        // What was taken of a message that has to be whole could not be given back.
+        // Skip the non-blocking attempt for `MSG_WAITALL`: a partial read could not be undone.
         let trial = if waits && flags & WAITALL != 0 {
             Step::Waits
         } else {
@@ -174,7 +175,7 @@ impl Deputy {
         Ok(())
     }
 
-    /// What was received, as the reply; without anything, the error.
+    /// Builds the reply from the received messages, or fails with `errno` if there are none.
     fn deliver(&self, wanted: &Wanted, receiving: Receiving, errno: i32) -> Outcome {
         let Receiving {
             boxes,
@@ -217,7 +218,7 @@ impl Deputy {
     }
 }
 
-/// Makes calls until one is not interrupted for nothing.
+/// Runs a blocking call, retrying on `EINTR` unless the request was cancelled.
 fn wait<T: Interruptible>(worker: &mut Worker<'_>, mut call: impl FnMut(&Flag) -> T) -> T {
     loop {
         let outcome = worker.wait(&mut call);
@@ -243,7 +244,7 @@ impl Interruptible for i32 {
     }
 }
 
-/// The kernel does not make a call again whose socket has a time-out.
+/// Marks an interrupted call as non-restartable if the socket has a timeout, as the kernel does.
 fn interrupted(mut outcome: Outcome, operation: &Operation, direction: i32) -> Outcome {
     if outcome.is_interrupted() && has_timeout(operation.file(), direction) {
         outcome.notes |= note::NO_RESTART;
@@ -252,9 +253,9 @@ fn interrupted(mut outcome: Outcome, operation: &Operation, direction: i32) -> O
 }
 
 impl Sending {
-    /// Sends as much as can be sent with these additional flags.
+    /// Sends as much as possible, adding `additional` to the request's flags.
     fn go_on(&mut self, operation: &Operation, flag: &Flag, additional: u32) -> Step<Outcome> {
-        // The frame has been decoded before.
+        // Cannot fail: `begin_send` already decoded this frame.
         let (messages, _) = message::decode_outgoing(operation.data()).unwrap_or_default();
         let many = operation.size == 1;
         while let Some(message) = messages.get(self.counts.len()) {
@@ -262,7 +263,7 @@ impl Sending {
                 Ok(count) => {
                     self.done += count;
                     let whole = self.done >= operation.contents(message.data).length();
-                    // A blocking call sends everything.
+                    // A blocking send must transfer the whole message.
                     if !whole && additional & DONTWAIT != 0 {
                         return Step::Waits;
                     }
@@ -288,7 +289,8 @@ impl Sending {
         self.counts.iter().flat_map(|count| count.to_le_bytes()).collect()
     }
 
-    /// What it comes to if nothing more can be sent.
+    /// Returns the outcome of a send that stopped with `errno`: the partial count if any, otherwise the
+    /// error.
     fn outcome(&mut self, operation: &Operation, errno: i32) -> Outcome {
         if self.done > 0 {
             self.counts.push(std::mem::take(&mut self.done) as u32);
@@ -309,7 +311,7 @@ impl Sending {
             (true, _) => self.counts.len() as i64,
         };
         if errno == libc::EPIPE {
-            // The next call raises it again.
+            // Discard the signal. The next send raises it again.
             let _ = signals::take_pending(signals::only(libc::SIGPIPE));
         }
         Outcome {
@@ -326,7 +328,7 @@ impl Sending {
         message: &Outgoing<'_>,
         additional: u32,
     ) -> Result<usize, i32> {
-        // Ancillary data goes with the first byte.
+        // Ancillary data is sent only with the first byte.
         let control = if self.done == 0 {
             self.control(message)?
         } else {
@@ -345,7 +347,7 @@ impl Sending {
         )
     }
 
-    /// Ancillary data with this process's descriptors in the places of indices.
+    /// Returns a message's ancillary data with file indices replaced by this process's descriptors.
     fn control(&self, message: &Outgoing<'_>) -> Result<Vec<u8>, i32> {
         let mut control = message.control.to_vec();
         for piece in sockets::controls(message.control)? {
@@ -366,7 +368,8 @@ impl Sending {
 }
 
 impl Receiving {
-    /// Receives as much as can be had with these additional flags; then the errno if there is nothing.
+    /// Receives as much as possible, adding `additional` to the request's flags. `Step::Done` carries the
+    /// errno to report if nothing was received.
     fn go_on(&mut self, operation: &Operation, wanted: &Wanted, flag: &Flag, additional: u32) -> Step<i32> {
         let began = Instant::now();
         let mut flags = operation.argument as u32 & !WAITFORONE | additional;
@@ -394,7 +397,7 @@ impl Receiving {
         Step::Done(libc::EAGAIN)
     }
 
-    /// `MSG_WAITFORONE` waits for the first message only.
+    /// Returns whether to wait for another message. `MSG_WAITFORONE` waits only for the first.
     fn goes_on_waiting(&self, operation: &Operation) -> bool {
         self.boxes.is_empty() || operation.argument as u32 & WAITFORONE == 0
     }
@@ -428,7 +431,7 @@ impl Receiving {
             self.files.push(file);
         }
         if self.objects.len() > wanted.handles.len() {
-            // The node asked for room for descriptors without handles for them: it loses them all.
+            // The node supplied fewer handles than descriptors arrived, so drop all descriptors.
             letter.control.clear();
             letter.flags |= libc::MSG_CTRUNC as u32;
             self.objects.clear();
@@ -439,13 +442,13 @@ impl Receiving {
     }
 }
 
-/// With `MSG_TRUNC`, TCP throws away what is received.
+/// Returns whether `MSG_TRUNC` discards the received data on this socket, as it does for TCP.
 fn discards(socket: BorrowedFd<'_>) -> bool {
     rustix::net::sockopt::socket_protocol(socket)
         .is_ok_and(|protocol| protocol == Some(rustix::net::ipproto::TCP))
 }
 
-/// What the node has to know of a descriptor that came with a message.
+/// Describes a descriptor received with a message, for the node.
 fn describe(handle: u64, file: &OwnedFd) -> Object {
     let status = rustix::fs::fstat(file);
     let kind = status.as_ref().map_or(FileType::Unknown, |status| {

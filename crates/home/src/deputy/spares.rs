@@ -1,14 +1,18 @@
-//! Spares: deputies that are ready before their guests are forked.
+//! Spares: deputies that are pre-forked before their guests exist.
 //!
-//! Home's kernel chooses a child's pid, so a guest that forks far from home would wait for it. For a guest that forks often, the agent has its deputy
-//! make the next child's deputy in advance ([`ToDeputy::Prepare`]). A spare has the memory of a forked child, its sockets to the agent and to its parent, a
-//! process group of its own, and a command line that says what it is. It can make spares itself, for the children that its guest will have.
+//! Home's kernel chooses a child's pid, so a fork on a distant node would cost a round trip. For a guest that
+//! forks often, the agent asks its deputy to create the next child's deputy in advance
+//! ([`ToDeputy::Prepare`]). A spare has a forked copy of its parent's memory, sockets to the agent and its
+//! parent, its own process group, and a command line that identifies it. It can create spares of its own for
+//! its future guest's children.
 //!
-//! When the guest has forked, the parent's deputy sends the spare what a child inherits at that moment, so changes before that need not be followed.
-//! The order at home is that of a fork: the parent's deputy moves the child to its process group, and then tells the agent
-//! ([`FromDeputy::Settled`]), behind the signals that it has got itself. So each signal for the group reaches the child either by home's kernel or by the node.
+//! When the guest forks, the parent's deputy sends the spare the state that a child inherits at that moment,
+//! so earlier changes need no tracking. The ordering matches a real fork: the parent's deputy moves the child
+//! into its process group, forwards its own pending signals, and then notifies the agent
+//! ([`FromDeputy::Settled`]). Every signal to the group thus reaches the child through either home's kernel
+//! or the node.
 //!
-//! A spare ends when its parent ends or closes the socket between them. The guest never sees it.
+//! A spare exits when its parent exits or closes the socket between them. The guest never sees it.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -35,63 +39,65 @@ use crate::proc;
 use crate::sys::process::{self, EXIT_OWN_FAILURE, Forked};
 use crate::sys::signals::{self, INFO_BYTES};
 
-/// Longest wait for a spare that does not take what it inherits: somebody has stopped it.
+/// Timeout for sending the inherited state to a spare, which may have been stopped.
 const TAKING_MAX: Duration = Duration::from_secs(2);
 
-/// Longest wait for a spare that is to end.
+/// Maximum time to wait for a spare to exit before killing it.
 const ENDING_MAX: Duration = Duration::from_millis(100);
 
-/// Exit status of a spare that no fork has used. Its parent reaps it unseen.
+/// Exit status of an unused spare. Its parent reaps it without notifying the guest.
 const EXIT_UNUSED: i32 = 0;
 
-/// The command line of spares while they wait.
+/// The command line shown by an idle spare.
 const TITLE: &[u8] = b"afield: ready for a fork\0";
 
-/// The spares of a process, by pid, each with the socket to it. A spare ends when its socket is closed.
+/// A deputy's spares (pre-forked children), mapping each pid to its socket. Closing the socket makes the
+/// spare exit.
 #[derive(Debug, Default)]
 pub(super) struct Spares(Mutex<HashMap<u32, OwnedFd>>);
 
-/// What a child inherits. The descriptors of `objects` follow, and that of the working directory.
+/// The state that a spare inherits on activation. The message is followed by the descriptors of `objects`,
+/// then that of the working directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct Inheritance {
     objects: Vec<(u64, RawFd, handles::Sort, bool)>,
-    /// Connections whose readiness the agent tells of.
+    /// Connections whose readiness the agent reports.
     left: HashSet<u64>,
     umask: u32,
     dispositions: Dispositions,
-    /// Effective, permitted and inheritable.
+    /// The effective, permitted and inheritable capability sets.
     capabilities: [u64; 3],
     name: Vec<u8>,
     arguments: Vec<u8>,
 }
 
-/// Where [`make`] returns, as after a fork.
+/// The result of [`make`], which like `fork` returns in both processes.
 enum Made {
     Parent {
         pid: u32,
-        /// The agent's end of its channel.
+        /// The agent's end of the spare's channel.
         channel: OwnedFd,
-        /// The parent's end of the socket between them.
+        /// The parent's end of the socket to the spare.
         socket: OwnedFd,
     },
     Spare(Box<Idle>),
 }
 
-/// The state of a spare in the spare itself.
+/// The state of an idle spare, held in the spare's own process.
 struct Idle {
-    /// To the agent.
+    /// The socket connected to the agent.
     channel: OwnedFd,
     incoming: Incoming,
-    /// To the parent.
+    /// The socket connected to the parent deputy.
     parent: OwnedFd,
     signals: OwnedFd,
-    /// Signals that may have come after the guest's fork.
+    /// Dequeued signals that may have arrived after the guest's fork.
     early: Vec<[u8; INFO_BYTES]>,
-    /// Its own.
+    /// This spare's own spares, by pid.
     spares: HashMap<u32, OwnedFd>,
 }
 
-/// Forks. No descriptor but the two sockets is left in the child.
+/// Forks a spare. The child closes all inherited descriptors except its two sockets and the saved `/proc`.
 fn make() -> Result<Made, i32> {
     let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
     let pair = || UnixStream::pair().map_err(failed);
@@ -99,7 +105,7 @@ fn make() -> Result<Made, i32> {
     let [channel, parent] = [channel, parent].map(|end| out_of_the_way(end.into()));
     match process::fork()? {
         Forked::Parent(pid) => {
-            // What is sent to the parent's group is not for it.
+            // Signals to the parent's process group must not reach the spare.
             process::join_group(pid, pid);
             let _ = sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(TAKING_MAX));
             Ok(Made::Parent {
@@ -129,7 +135,7 @@ fn make() -> Result<Made, i32> {
     }
 }
 
-/// Ends spares and reaps them. Each ends its own spares first.
+/// Terminates and reaps spares. Each first terminates its own spares.
 fn end(spares: Vec<(u32, OwnedFd)>) {
     let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
     drop(spares);
@@ -139,14 +145,14 @@ fn end(spares: Vec<(u32, OwnedFd)>) {
     }
 }
 
-/// The same in a spare, which drops the signals of their ends.
+/// Terminates a spare's own spares and discards the resulting `SIGCHLD` signals.
 fn end_own(spares: Vec<(u32, OwnedFd)>) {
     end(spares);
     while signals::take_pending(signals::only(libc::SIGCHLD)).is_some() {}
 }
 
 impl Idle {
-    /// Waits until the guest is forked. Does not return in a spare that is not needed.
+    /// Waits until this spare's guest is forked. Exits the process if the spare is not needed.
     fn wait(mut self) -> Self {
         loop {
             match self.turn() {
@@ -160,7 +166,7 @@ impl Idle {
         }
     }
 
-    /// One message, or one wait. True when the guest has been forked.
+    /// Handles one message or polls once. Returns `true` when the guest has been forked.
     fn turn(&mut self) -> Result<bool, ChannelError> {
         if let Some(frame) = self.incoming.next_frame()? {
             if frame.kind != Kind::Control {
@@ -175,7 +181,7 @@ impl Idle {
             }
             return Ok(false);
         }
-        // The guest was not forked when these signals came, so they are not for it.
+        // These signals arrived before the guest was forked, so discard them.
         self.early.clear();
         let mut polls =
             [&self.signals, &self.parent, &self.channel].map(|file| PollFd::new(file, PollFlags::IN));
@@ -188,7 +194,8 @@ impl Idle {
             self.early
                 .extend(std::iter::from_fn(|| signals::take_pending(signals::ALL)));
         }
-        // The agent sends `Begin` before it tells the parent, so an end of the parent's socket counts only without that.
+        // The agent sends `Begin` before it contacts the parent, so an event on the parent's socket means
+        // closure only if no message is pending.
         match self.incoming.receive(self.channel.as_fd(), false)? {
             Received::Some => {}
             Received::End => return Err(ChannelError::Closed),
@@ -198,7 +205,7 @@ impl Idle {
         Ok(false)
     }
 
-    /// Makes a spare for a child of the guest that is to come.
+    /// Creates a spare for a child of this spare's future guest.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match make() {
             Ok(Made::Parent { pid, channel, socket }) => {
@@ -211,7 +218,7 @@ impl Idle {
                 )
             }
             Ok(Made::Spare(spare)) => {
-                // What the parent's memory had belongs to the parent.
+                // Leak the state copied from the parent, so that its destructors do not run.
                 std::mem::forget(std::mem::replace(self, *spare));
                 Ok(())
             }
@@ -221,7 +228,7 @@ impl Idle {
         }
     }
 
-    /// Takes what the parent gives.
+    /// Receives the inherited state and descriptors from the parent deputy.
     fn inherit(&self) -> Result<(Inheritance, Handles), ChannelError> {
         let mut incoming = Incoming::default();
         let frame = incoming.wait_frame(self.parent.as_fd())?;
@@ -235,13 +242,13 @@ impl Idle {
         }
         incoming.wait_frame(self.parent.as_fd())?;
         let directory = incoming.take_descriptor()?;
-        // If that fails, the directory may not be searched any more, and the old one stays.
+        // Fails if the directory is no longer searchable. The old working directory then remains.
         let _ = rustix::process::fchdir(&directory);
         Ok((inheritance, Handles::from_inventory(&inventory)))
     }
 }
 
-/// Gives a descriptor the number that it has in the parent, if that is free.
+/// Moves a descriptor to the number it has in the parent, or the next free one above.
 fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
     if file.as_raw_fd() == number {
         return file;
@@ -250,7 +257,7 @@ fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
 }
 
 impl Deputy {
-    /// Makes a deputy for a later child, and tells the agent of it.
+    /// Pre-forks a deputy for a future child and reports it to the agent.
     pub(super) fn prepare(&self, lead: &mut Lead, id: u64) -> Next {
         self.await_starting();
         let sending = lock(&self.sending);
@@ -279,9 +286,10 @@ impl Deputy {
         }
     }
 
-    /// A spare becomes the deputy of a child that the guest has just forked. `self` is what its parent was when it made the spare.
+    /// Turns a spare into the deputy of a newly forked guest. `self` is the parent's state as of the spare's
+    /// creation.
     fn become_child(&self, spare: Idle, mut lead: Lead) -> Next {
-        // The agent sees the channel's end and ends the guest.
+        // On failure the agent sees the channel close and kills the guest.
         let Ok((inheritance, handles)) = spare.inherit() else {
             process::exit(EXIT_OWN_FAILURE.into());
         };
@@ -306,7 +314,7 @@ impl Deputy {
         };
         child.readiness.inherit(inheritance.left);
         *lock(&child.spares.0) = spare.spares;
-        // Of children it has had none but spares.
+        // Drop `SIGCHLD`: the only children so far were spares.
         let is_for_guest = |info: &&[u8; INFO_BYTES]| info[..4] != libc::SIGCHLD.to_le_bytes();
         if spare.early.iter().any(|info| is_for_guest(&info)) {
             let _sending = lock(&child.sending);
@@ -321,16 +329,16 @@ impl Deputy {
         Next::Child(child, Box::new(lead))
     }
 
-    /// The guest has forked: the spare gets what a child inherits.
+    /// Activates spare `pid` after the guest has forked, sending it the state that a child inherits.
     pub(super) fn activate(&self, pid: u32) {
         let _sending = lock(&self.sending);
         let _ = self.forward_signals();
         let spare = lock(&self.spares.0).remove(&pid);
-        // Somebody may have ended it.
+        // The spare may have been killed.
         if let Some(socket) = spare {
             self.children.born(pid);
             process::liken_child(pid);
-            // If it cannot be told, it ends, and the guest with it.
+            // If sending fails, the spare exits, which also kills its guest.
             let _ = self.bequeath(&socket);
         }
         let _ = self.forward_signals();
@@ -366,12 +374,13 @@ impl Deputy {
         Ok(())
     }
 
-    /// Whether a signal tells of a spare's end, of which the guest must not hear. The spare is reaped.
+    /// Returns whether a signal reports a spare's exit, which must be hidden from the guest. If so, reaps the
+    /// spare.
     pub(super) fn is_of_spare(&self, info: &[u8; INFO_BYTES]) -> bool {
         news_of_child(info).is_some_and(|(pid, _)| self.reap_spare(pid))
     }
 
-    /// Reaps a child that has ended, if it is a spare.
+    /// Reaps the exited child `pid` if it is a spare, and returns whether it was.
     pub(super) fn reap_spare(&self, pid: u32) -> bool {
         let is_one = lock(&self.spares.0).remove(&pid).is_some();
         if is_one {
@@ -380,12 +389,12 @@ impl Deputy {
         is_one
     }
 
-    /// Whether there are any.
+    /// Returns whether the deputy has any spares.
     pub(super) fn has_spares(&self) -> bool {
         !lock(&self.spares.0).is_empty()
     }
 
-    /// Ends all spares without a trace.
+    /// Terminates all spares without the guest noticing.
     pub(super) fn end_spares(&self) {
         if self.has_spares() {
             let _sending = lock(&self.sending);
@@ -393,19 +402,20 @@ impl Deputy {
         }
     }
 
-    /// The same for who holds `sending`.
+    /// Terminates all spares. The caller must hold `sending`.
     pub(super) fn end_spares_in_order(&self) {
         self.end_unseen(|spares| spares.drain().collect());
     }
 
-    /// Ends this spare, if it is one.
+    /// Terminates child `pid` if it is a spare.
     pub(super) fn end_spare(&self, pid: u32) {
         let _sending = lock(&self.sending);
         self.end_unseen(|spares| spares.remove_entry(&pid).into_iter().collect());
     }
 
     fn end_unseen(&self, take: impl FnOnce(&mut HashMap<u32, OwnedFd>) -> Vec<(u32, OwnedFd)>) {
-        // Some may have ended because the agent has closed their channels. Their signals can be told from others only while they are in the table.
+        // Some spares may have exited because the agent closed their channels. Their signals are recognizable
+        // only while they are still in the table.
         let _ = self.forward_signals();
         let spares = take(&mut lock(&self.spares.0));
         let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();

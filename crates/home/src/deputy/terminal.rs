@@ -1,13 +1,14 @@
 //! The job's terminal.
 //!
-//! Home's kernel does everything that is a terminal's: modes, lines, sessions, foreground groups, hang-ups. The deputy is the member or leader
-//! of the session. Whether a background process may read, write or change its terminal depends on whether it blocks or ignores `SIGTTIN` and
-//! `SIGTTOU`. A deputy has everything blocked, so each operation on a terminal says what its caller blocks or ignores (`wire::deaf`), and the
-//! worker that makes the call has the others unblocked and caught meanwhile. If the kernel then signals the group, the operation is answered
-//! with `ERESTARTSYS`, and the node decides what becomes of the call.
+//! Home's kernel implements all terminal behaviour: modes, line editing, sessions, foreground groups and
+//! hang-ups. The deputy is the session member or leader. Whether a background process may read, write or
+//! configure its terminal depends on whether it blocks or ignores `SIGTTIN` and `SIGTTOU`. A deputy blocks
+//! all signals, so each terminal operation states which of the two its caller blocks or ignores
+//! (`wire::deaf`), and the worker unblocks and catches the others during the call. If the kernel then signals
+//! the group, the operation returns `ERESTARTSYS` and the node decides whether to restart the call.
 //!
-//! `afield run` notes the terminal's modes when it starts. If afield itself fails while a program has changed them, the deputy in the
-//! foreground restores them; its parents wait for that, at most a second each.
+//! `afield run` saves the terminal's modes at startup. If afield itself fails after a program has changed
+//! them, the foreground deputy restores them. Each of its ancestors waits up to one second for that.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -22,34 +23,35 @@ use crate::sys::interrupt::Flag;
 use crate::sys::object;
 use crate::sys::signals::only;
 
-/// Longest wait for the deputies of children, who end for the same reason.
+/// Maximum time to wait for child deputies after a failure that makes them exit too.
 const CHILDREN_MAX: Duration = Duration::from_secs(1);
 
-/// The kernel's `struct termios2`.
+/// Size of the kernel's `struct termios2`.
 const MODES_BYTES: usize = 44;
 
-/// A terminal's modes as they were when the job began.
+/// A terminal's modes as saved at the start of the job.
 #[derive(Debug)]
 pub struct Terminal {
-    /// Which it is.
+    /// The terminal's device number.
     device: [u8; 4],
     modes: [u8; MODES_BYTES],
 }
 
-/// The caller's controlling terminal.
+/// Opens the caller's controlling terminal.
 fn own() -> Option<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::open("/dev/tty", flags, Mode::empty()).ok()
 }
 
-/// Writes a line of afield's own on the caller's terminal, if there is one: on a line of its own, whatever modes the terminal has.
+/// Prints an afield message on the controlling terminal, if any. The message gets its own line regardless of
+/// the terminal's modes.
 pub fn say(text: &str) {
     say_on(Path::new("/dev/tty"), text);
 }
 
-/// The same on any terminal that the caller may write to.
+/// Prints an afield message on its own line on `terminal`, if the caller may write to it.
 pub fn say_on(terminal: &Path, text: &str) {
-    // One that is stopped keeps nobody waiting.
+    // `O_NONBLOCK`, so that a terminal with stopped output does not block the caller.
     let flags = OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     if let Ok(terminal) = rustix::fs::open(terminal, flags, Mode::empty()) {
         let _ = rustix::io::write(&terminal, format!("\r\nafield: {text}\r\n").as_bytes());
@@ -62,14 +64,14 @@ fn control(terminal: &OwnedFd, command: libc::Ioctl, memory: &mut [u8]) -> Optio
         .map(drop)
 }
 
-/// Which terminal this is, whatever name it was opened by.
+/// Returns the terminal's underlying device number, regardless of the path it was opened by.
 fn device_of(terminal: &OwnedFd) -> Option<[u8; 4]> {
     let mut device = [0; 4];
     control(terminal, libc::TIOCGDEV, &mut device).map(|()| device)
 }
 
 impl Terminal {
-    /// The caller's; `None` if it has none.
+    /// Saves the modes of the controlling terminal. Returns `None` if there is none.
     pub fn of_this_process() -> Option<Self> {
         let terminal = own()?;
         let mut modes = [0; MODES_BYTES];
@@ -80,13 +82,13 @@ impl Terminal {
         })
     }
 
-    /// With the modes in which people type lines and see them. A program that was moved after its start may have changed them before, and nobody knows what
-    /// they were.
+    /// Enables canonical mode and echo in the saved modes. A program migrated after its start may already
+    /// have changed the modes, and the originals are unknown.
     pub fn for_lines(mut self) -> Self {
         let editing = libc::ICANON | libc::ECHO | libc::ECHOE | libc::ECHOK | libc::ECHOCTL | libc::ECHOKE;
         let input = libc::ICRNL | libc::IXON;
         let output = libc::OPOST | libc::ONLCR;
-        // In the kernel's record: input, output, control and local modes.
+        // The structure begins with the input, output, control and local flags.
         let flags = [(0, input), (4, output), (12, libc::ISIG | libc::IEXTEN | editing)];
         for (at, set) in flags {
             for (byte, more) in self.modes[at..].iter_mut().zip(set.to_ne_bytes()) {
@@ -98,7 +100,8 @@ impl Terminal {
 }
 
 impl Deputy {
-    /// Puts the modes of the job's terminal back, if this process has it: otherwise they are somebody else's by now.
+    /// Restores the modes of the job's terminal if this process is in its foreground group. Otherwise another
+    /// job owns the terminal by now.
     fn give_terminal_back(&self) {
         let Some((saved, terminal)) = self.terminal.as_ref().zip(own()) else {
             return;
@@ -109,14 +112,14 @@ impl Deputy {
             return;
         }
         let mut modes = saved.modes;
-        // Not if it has just been taken by another: then there is a signal.
+        // If another group has just taken the foreground, `SIGTTOU` aborts the change.
         self.signals.with_job_control(only(libc::SIGTTOU), || {
             control(&terminal, libc::TCSETS2, &mut modes);
         });
     }
 
-    /// Waits, not for long, for the deputies of children that run: whoever waits for this process believes that nobody else
-    /// of the job uses the terminal any more.
+    /// Waits briefly for running child deputies to exit. Once this process exits, its parent assumes that the
+    /// job no longer uses the terminal.
     fn await_children(&self) {
         let deadline = Instant::now() + CHILDREN_MAX;
         for child in self.children.known() {
@@ -138,8 +141,8 @@ impl Deputy {
         }
     }
 
-    /// The job cannot go on: before the process ends, its user gets the terminal back and, from the job's first process,
-    /// is told why.
+    /// Prepares to exit after a fatal error: restores the terminal and, in the job's first process, prints
+    /// the reason.
     pub(super) fn give_up(&self, why: &str) {
         self.await_children();
         self.give_terminal_back();

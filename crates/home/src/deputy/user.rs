@@ -1,4 +1,4 @@
-//! What the job's user is told, on the job's standard error.
+//! Messages to the user on the job's standard error.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
@@ -6,22 +6,24 @@ use std::time::{Duration, Instant};
 
 use super::{Deputy, lock};
 
-/// For so long standard error is kept after the guest has closed it: that may have been the guest's death, and the agent may say next why it has died.
+/// How long standard error stays open after the guest closes it. The close may result from the guest's death,
+/// whose cause the agent may report next.
 const KEPT_TIME: Duration = Duration::from_millis(100);
 
-/// The job's standard error, which its guest has just closed, and until when it is kept.
+/// The job's standard error after the guest has closed it, with the deadline for really closing it.
 #[derive(Debug, Default)]
 pub(super) struct ClosedStderr(Mutex<Option<(Instant, Arc<OwnedFd>)>>);
 
 impl Deputy {
-    /// The guest has closed an object.
+    /// Keeps a file that the guest has closed open for `KEPT_TIME` if it is standard error.
     pub(super) fn keep_if_stderr(&self, handle: u64, file: Arc<OwnedFd>) {
         if self.stderr() == Some(handle) {
             *lock(&self.closed_stderr.0) = Some((Instant::now() + KEPT_TIME, file));
         }
     }
 
-    /// For how long closed standard error is kept yet. Closes it when that is over.
+    /// Returns how much longer standard error stays open after the guest closed it. Closes it once the
+    /// deadline has passed.
     pub(super) fn keeps_stderr_for(&self) -> Option<Duration> {
         let mut closed = lock(&self.closed_stderr.0);
         let left = closed.as_ref()?.0.saturating_duration_since(Instant::now());
@@ -31,7 +33,8 @@ impl Deputy {
         Some(left).filter(|left| !left.is_zero())
     }
 
-    /// Tells the job's user, if this is the job's first process and its standard error is open, or was until just now.
+    /// Prints a message to standard error if this is the job's first process and standard error is open or
+    /// was closed only just now.
     pub(super) fn tell_user(&self, text: &str) {
         let Some(stderr) = self.stderr() else {
             return;

@@ -1,7 +1,7 @@
-//! Waiting for children, and what they have used.
+//! Waiting for children and accounting for their resource usage.
 //!
-//! Home's kernel knows who is whose child and what became of it; of its use of resources it knows the deputy's. The
-//! agent therefore tells a deputy what a child's guest has used before that child's deputy may end.
+//! Home's kernel knows parentage and exit status, but the resource usage it records is the deputy's. The
+//! agent therefore sends a deputy the usage of a child's guest before it lets that child's deputy exit.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -18,10 +18,11 @@ use crate::sys::interrupt::Flag;
 use crate::sys::process;
 use crate::sys::signals::INFO_BYTES;
 
-/// Longest wait for the message that tells what a child has used. If the child's deputy was killed, the message comes when its node has ended the guest, and not at all if the node is out of reach.
+/// Maximum time to wait for a child's resource usage. If the child's deputy was killed, the usage arrives
+/// once the node has killed the guest, or never if the node is unreachable.
 const USAGE_WAIT: Duration = Duration::from_secs(2);
 
-/// Longest wait for a deputy that has been told to end.
+/// Maximum time to wait for a child deputy that was ordered to exit.
 const ENDING_MAX: Duration = Duration::from_millis(100);
 
 const EINTR: i64 = -(libc::EINTR as i64);
@@ -35,19 +36,20 @@ pub struct Children {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Those that live or have not been waited for, with what they have used if they are about to end.
+    /// Children not yet reaped, with their resource usage once they are about to exit.
     usages: HashMap<u32, Option<Usage>>,
-    /// Those of which the guest must not know. They stay here when they are gone, because a worker that has seen one may
-    /// come late to ask.
+    /// Children hidden from the guest. Entries outlive the child, because a worker whose wait returned it may
+    /// check late.
     hidden: HashSet<u32>,
-    /// The `si_code` of the last signal about each child that has not been waited for, and whether the deputy has made that signal.
+    /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
+    /// signal.
     signalled: HashMap<u32, (i32, bool)>,
-    /// What those have used who have been waited for.
+    /// The total resource usage of all reaped children.
     reaped: Usage,
 }
 
 impl Children {
-    /// There is a new one. It may have the number of one that was hidden.
+    /// Registers a new child, which may reuse the pid of a hidden one.
     pub fn born(&self, pid: u32) {
         let mut known = lock(&self.known);
         known.hidden.remove(&pid);
@@ -55,7 +57,8 @@ impl Children {
         known.usages.insert(pid, None);
     }
 
-    /// Home's kernel has this signal for the guest. False if the guest has had it already, as a [replacement](Self::replaces).
+    /// Records a signal from home's kernel. Returns `false` if the guest already received a [synthesized
+    /// copy](Self::replaces).
     pub fn is_news(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = news_of_child(info) else {
             return true;
@@ -63,7 +66,8 @@ impl Children {
         lock(&self.known).signalled.insert(pid, (code, false)) != Some((code, true))
     }
 
-    /// Whether the guest is to get this signal in place of one that the kernel has not sent, since another one was pending.
+    /// Returns whether to send the guest this synthesized `SIGCHLD`, replacing one that the kernel dropped
+    /// because another was pending.
     pub fn replaces(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = news_of_child(info) else {
             return false;
@@ -76,12 +80,12 @@ impl Children {
         !is_told
     }
 
-    /// Those that live or have not been waited for.
+    /// Returns the pids of all children not yet reaped.
     pub fn known(&self) -> Vec<u32> {
         lock(&self.known).usages.keys().copied().collect()
     }
 
-    /// One is about to end.
+    /// Records the resource usage of a child that is about to exit.
     pub fn ended(&self, pid: u32, usage: Usage) {
         let mut known = lock(&self.known);
         if let Some(slot) = known.usages.get_mut(&pid) {
@@ -91,13 +95,13 @@ impl Children {
         self.changed.notify_all();
     }
 
-    /// One is no deputy any more: nobody will tell what it has used.
+    /// Forgets a child that has migrated home, since no usage report will arrive for it.
     pub fn is_home(&self, pid: u32) {
         lock(&self.known).usages.remove(&pid);
         self.changed.notify_all();
     }
 
-    /// The guest is not to know of this one; false if it is not a child.
+    /// Hides child `pid` from the guest. Returns `false` if it is not a child.
     pub fn hide(&self, pid: u32) -> bool {
         let mut known = lock(&self.known);
         let is_child = known.usages.remove(&pid).is_some();
@@ -111,12 +115,13 @@ impl Children {
         lock(&self.known).hidden.contains(&pid)
     }
 
-    /// Whether it is still to be told what this one has used.
+    /// Returns whether the usage report for child `pid` is still outstanding.
     fn is_untold(&self, pid: u32) -> bool {
         matches!(lock(&self.known).usages.get(&pid), Some(None))
     }
 
-    /// It has been waited for: what it has used, if it was a deputy's guest.
+    /// Removes a reaped child and, if it was a deputy, returns its guest's usage. Waits up to `USAGE_WAIT`
+    /// for the report.
     fn reap(&self, pid: u32) -> Option<Usage> {
         let mut known = lock(&self.known);
         known.signalled.remove(&pid);
@@ -133,7 +138,7 @@ impl Children {
         Some(usage)
     }
 
-    /// The guest has been told of its end. False if it is not a child.
+    /// Removes a child whose exit the guest already knows of. Returns `false` if `pid` is not a child.
     fn take(&self, pid: u32) -> bool {
         let mut known = lock(&self.known);
         known.signalled.remove(&pid);
@@ -144,12 +149,12 @@ impl Children {
         true
     }
 
-    /// Puts what all reaped children have used into a `struct rusage`.
+    /// Writes the total usage of reaped children into a `struct rusage`.
     pub fn add_reaped_usage(&self, bytes: &mut [u8]) {
         put_usage(bytes, &lock(&self.known).reaped);
     }
 
-    /// Puts it into a `struct tms`.
+    /// Writes the total CPU times of reaped children into a `struct tms`.
     pub fn put_reaped_times(&self, bytes: &mut [u8]) {
         let reaped = lock(&self.known).reaped;
         // Ticks are 1/100 s on x86-64.
@@ -161,7 +166,7 @@ impl Children {
     }
 }
 
-/// The child of which a signal tells, and what has become of it (`si_code`).
+/// Returns the child's pid and `si_code` if `info` is a kernel-generated `SIGCHLD`.
 pub(super) fn news_of_child(info: &[u8; INFO_BYTES]) -> Option<(u32, i32)> {
     let word = |at: usize| {
         info[at..]
@@ -178,24 +183,24 @@ fn put_usage(bytes: &mut [u8], usage: &Usage) {
     }
 }
 
-/// `wait4` or `waitid`.
+/// A `wait4` or `waitid` call in progress.
 struct Wait {
     call: Prepared,
-    /// The options that the guest gave.
+    /// The wait options that the guest passed.
     options: u64,
-    /// Index of the options, of the status or information, and of the usage.
+    /// Argument indices of the options, the status or siginfo, and the rusage.
     places: (usize, usize, usize),
 }
 
-/// What one try has found.
+/// The result of one attempt to wait for a child.
 enum Found {
-    /// Nothing to report yet.
+    /// No child has changed state yet.
     Nothing,
-    /// A result.
+    /// A return value that can be sent unchanged.
     Result(i64),
-    /// A result: this child has ended, and is gone.
+    /// The return value and the pid of a child that was reaped.
     Ended(i64, u32),
-    /// A child of which the guest must not know.
+    /// The call returned a child that is hidden from the guest.
     Hidden,
 }
 
@@ -215,7 +220,7 @@ impl Wait {
         }
     }
 
-    /// Before a try with these options besides the guest's own.
+    /// Sets up the next attempt, adding `more` to the guest's options.
     fn prepare(&mut self, more: i32) {
         self.call
             .set_register(self.places.0, self.options | more as u32 as u64);
@@ -224,7 +229,7 @@ impl Wait {
         }
     }
 
-    /// What a try's result means.
+    /// Classifies the return value of one wait attempt.
     fn judge(&mut self, deputy: &Deputy, result: i64) -> Found {
         if result < 0 {
             return Found::Result(result);
@@ -245,9 +250,9 @@ impl Wait {
         }
     }
 
-    /// Answers that a child has ended, when it is known what it has used.
+    /// Replies with a child's exit, after waiting for its resource usage.
     fn answer_end(&mut self, deputy: &Deputy, id: u64, (result, pid): (i64, u32)) {
-        // It is gone, and with it the claim to its number.
+        // The child has been reaped, so its pid may be reused.
         let usage = deputy.children.reap(pid);
         deputy.tell(0, &FromDeputy::Reaped { pid });
         if let (Some(usage), Some(bytes)) = (usage, self.call.memory(self.places.2)) {
@@ -263,7 +268,7 @@ impl Wait {
             .map_or(0, u32::from_le_bytes)
     }
 
-    /// Whether the child is no more: it has ended, and was not left to be waited for.
+    /// Returns whether the call reaped the child: it has terminated and `WNOWAIT` was not set.
     fn ended(&mut self) -> bool {
         if self.call.number() == nr::WAIT4 {
             let status = self.word(0) as i32;
@@ -276,8 +281,8 @@ impl Wait {
 }
 
 impl Deputy {
-    /// Waits for a child of which the guest has been told that it has ended. Its deputy ends about now; one that somebody has stopped is ended,
-    /// as nobody will see how.
+    /// Reaps a child whose exit the guest already knows of. The child's deputy should be exiting now. If it
+    /// is stopped it is killed, since its status is never observed.
     pub(super) fn reap(&self, pid: u32) {
         if self.children.take(pid) {
             process::await_end(pid, ENDING_MAX);
@@ -286,7 +291,7 @@ impl Deputy {
         self.tell(0, &FromDeputy::Reaped { pid });
     }
 
-    /// Waits for a child; if none has anything to report, in a worker.
+    /// Executes `wait4` or `waitid`, on a worker thread if it would block.
     pub(super) fn begin_wait(self: &Arc<Self>, id: u64, call: Prepared) {
         let mut wait = Wait::new(call);
         wait.prepare(libc::WNOHANG);
@@ -294,7 +299,7 @@ impl Deputy {
         match wait.judge(self, result) {
             Found::Result(result) => return self.answer_call(id, result, &wait.call),
             Found::Ended(result, pid) if self.children.is_untold(pid) => {
-                // This thread would not hear of it.
+                // The main thread receives the usage report, so it must not block waiting for it.
                 let wait = Arc::new(Mutex::new(wait));
                 let own = Arc::clone(&wait);
                 let work =

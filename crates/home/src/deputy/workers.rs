@@ -1,4 +1,4 @@
-//! Threads for calls that wait, and how such a call is interrupted.
+//! Worker threads for blocking calls, and cancellation of those calls.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,40 +8,40 @@ use super::{Deputy, lock};
 use crate::sys::interrupt::Flag;
 use crate::sys::process;
 
-/// Stack of a worker: its deepest call is a reply being sent.
+/// Stack size of a worker thread. Its deepest call chain is sending a reply.
 const STACK_BYTES: usize = 64 << 10;
 
-/// Most calls of one guest that wait at a time.
+/// Maximum number of concurrently blocked calls per guest.
 const TASKS_MAX: usize = 8192;
 
-/// What a worker does. It answers by itself.
+/// A task for a worker thread. The closure must send its own reply.
 pub type Work = Box<dyn FnOnce(&mut Worker<'_>) + Send>;
 
-/// A call that waits for a worker or is in one.
+/// A request that is queued for, or running on, a worker thread.
 #[derive(Debug)]
 struct Task {
-    /// The request, for [`Workers::cancel`].
+    /// The request id, for [`Workers::cancel`].
     id: u64,
     flag: Arc<Flag>,
-    /// The worker's thread; 0 before it begins.
+    /// The worker's thread id, or 0 while the task is queued.
     tid: i32,
 }
 
-/// The threads and what they do.
+/// The deputy's pool of worker threads and their task queue.
 #[derive(Default)]
 pub struct Workers {
     queue: Mutex<Queue>,
     arrived: Condvar,
-    /// Threads that have been made and do not run code of this module yet.
+    /// Number of spawned threads that have not yet entered the worker loop.
     starting: AtomicU32,
 }
 
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<(u64, Arc<Flag>, Work)>,
-    /// Every call that has not been answered, waiting ones included.
+    /// All unanswered requests, including queued ones.
     tasks: Vec<Task>,
-    /// Workers without work, those on their way included.
+    /// Number of idle workers, including those still starting.
     idle: usize,
 }
 
@@ -51,18 +51,18 @@ impl std::fmt::Debug for Workers {
     }
 }
 
-/// A worker as the work sees it.
+/// The context passed to a task running on a worker thread.
 pub struct Worker<'a> {
-    /// Whose it is.
+    /// The deputy that owns the worker.
     pub deputy: &'a Deputy,
-    /// Interrupts this work.
+    /// The task's cancellation flag.
     flag: Arc<Flag>,
     gate: Option<RwLockReadGuard<'a, ()>>,
 }
 
 impl Worker<'_> {
-    /// Makes a call that may wait. `-EINTR` or `EINTR` means that the request was cancelled if [`cancelled`](Self::cancelled)
-    /// says so.
+    /// Runs a potentially blocking call. `EINTR` (or `-EINTR`) indicates cancellation only if
+    /// [`cancelled`](Self::cancelled) returns true.
     pub fn wait<T>(&mut self, call: impl FnOnce(&Flag) -> T) -> T {
         self.gate = None;
         let result = call(&self.flag);
@@ -76,18 +76,18 @@ impl Worker<'_> {
     }
 }
 
-/// While it is held no worker begins or ends anything.
+/// A guard that prevents workers from starting or retiring tasks.
 pub struct Hold<'a>(#[expect(dead_code, reason = "held only to pin the directory")] MutexGuard<'a, Queue>);
 
 impl Workers {
-    /// Keeps workers from beginning and ending.
+    /// Prevents workers from starting or retiring tasks until the guard is dropped.
     pub fn hold(&self) -> Hold<'_> {
         Hold(lock(&self.queue))
     }
 }
 
 impl Deputy {
-    /// Gives work to a worker. An errno if there can be none.
+    /// Queues `work` for a worker thread. Fails with `EAGAIN` if no worker can be provided.
     pub(super) fn employ(self: &Arc<Self>, id: u64, work: Work) -> Result<(), i32> {
         let mut queue = lock(&self.workers.queue);
         if queue.tasks.len() >= TASKS_MAX {
@@ -108,12 +108,12 @@ impl Deputy {
         Ok(())
     }
 
-    /// Has a worker ready. For when there may soon be no more threads for this user.
+    /// Ensures that an idle worker exists, before a lower `RLIMIT_NPROC` can prevent creating threads.
     pub(super) fn keep_worker(self: &Arc<Self>) {
         self.is_idle(&mut lock(&self.workers.queue));
     }
 
-    /// Whether there is a worker without work, which may be made for that.
+    /// Ensures that an idle worker exists, spawning one if needed. Returns `false` on failure.
     fn is_idle(self: &Arc<Self>, queue: &mut Queue) -> bool {
         if queue.idle > queue.waiting.len() {
             return true;
@@ -131,24 +131,26 @@ impl Deputy {
         true
     }
 
-    /// Interrupts a request that waits. One that is not here has been answered.
+    /// Interrupts the blocked request `id`. An unknown id is ignored, since that request was already
+    /// answered.
     pub(super) fn cancel(&self, id: u64) {
         let queue = lock(&self.workers.queue);
         if let Some(task) = queue.tasks.iter().find(|task| task.id == id) {
-            // Under the lock: a task's thread takes it off the list before it does anything else.
+            // The lock keeps `tid` valid: a worker removes its task from the list before starting another.
             task.flag.interrupt(task.tid);
         }
     }
 
-    /// Waits until no thread is between its making and its first wait. A thread that begins has a lock of the standard library for a moment: a fork at that moment would leave the lock taken in
-    /// the child, where no thread could begin any more.
+    /// Waits until no worker thread is still starting. A new thread briefly holds a lock in the standard
+    /// library; a fork at that moment would leave it locked in the child, which could then never start a
+    /// thread.
     pub(super) fn await_starting(&self) {
         while self.workers.starting.load(Ordering::SeqCst) > 0 {
             std::thread::yield_now();
         }
     }
 
-    /// A worker's life.
+    /// The main loop of a worker thread.
     fn work(&self) {
         let tid = process::thread_id();
         let mut queue = lock(&self.workers.queue);

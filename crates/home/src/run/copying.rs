@@ -1,15 +1,15 @@
-//! What a user sees while this program is copied to a node: one line, which goes again.
+//! A temporary progress line shown while the afield binary is copied to a node.
 
 use std::io::{self, IsTerminal, Write};
 
-/// The line on the terminal, if there is one.
+/// A progress line on the terminal, erased on drop.
 #[derive(Debug, Default)]
 pub struct Copying {
     shown: bool,
 }
 
 impl Copying {
-    /// Shows how far the copy is.
+    /// Updates the progress line if standard error is a terminal.
     pub fn show(&mut self, node: &str, sent: u64, total: u64) {
         let mut terminal = io::stderr();
         if terminal.is_terminal() {

@@ -1,5 +1,5 @@
-//! What a process at home has open, and what a guest gets for it: of this process, which is to run a job, or of another one that is
-//! moved.
+//! Translates the descriptors of a process at home into those its guest inherits. Used both when this process
+//! starts a job and when another process is migrated.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -17,11 +17,11 @@ use serde::{Deserialize, Serialize};
 use crate::deputy::Handles;
 use crate::sys::process;
 
-/// The descriptors that were inherited.
+/// The descriptors that a guest inherits from a process at home.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Inventory {
     descriptors: Vec<Descriptor>,
-    /// The number that stands for each handle.
+    /// The descriptor number behind each handle, indexed by handle.
     numbers: Vec<RawFd>,
 }
 
@@ -29,8 +29,8 @@ pub struct Inventory {
 type Seen = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
-    /// Looks at all descriptors but those that are close-on-exec, which are this program's own. Handles are numbered
-    /// from zero.
+    /// Lists this process's descriptors, except close-on-exec ones, which belong to afield. Handles are
+    /// numbered from zero.
     pub fn take() -> io::Result<Self> {
         let mut numbers: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
@@ -41,7 +41,7 @@ impl Inventory {
         for number in numbers {
             let borrowed = process::borrow(number);
             let own = rustix::io::fcntl_getfd(borrowed).map(|flags| flags.contains(FdFlags::CLOEXEC));
-            // The directory that was read is close-on-exec, and closed by now.
+            // This also skips the descriptor used to list the directory, which is closed by now.
             if own.unwrap_or(true) {
                 continue;
             }
@@ -50,7 +50,8 @@ impl Inventory {
         inventory.check()
     }
 
-    /// Looks at another process's descriptors: numbers there, with copies that this process has.
+    /// Lists another process's descriptors, given as pairs of the number in that process and a local
+    /// duplicate.
     pub fn of_copies(copies: &[(RawFd, OwnedFd)]) -> io::Result<Self> {
         let mut inventory = Self::default();
         let mut seen = Seen::new();
@@ -70,7 +71,7 @@ impl Inventory {
         Ok(self)
     }
 
-    /// What was found.
+    /// Returns the listed descriptors.
     pub fn descriptors(&self) -> &[Descriptor] {
         &self.descriptors
     }
@@ -98,7 +99,7 @@ impl Inventory {
                 return Ok(Inherited::Same { number: other as u32 });
             }
             earlier.push((number as usize, file.as_raw_fd()));
-            // Some file systems have directories without an offset.
+            // Directories are not seekable on some file systems.
             let offset = match open_flags.contains(OFlags::PATH) {
                 true => 0,
                 false => rustix::fs::seek(file, SeekFrom::Current(0)).unwrap_or(0),
@@ -141,8 +142,8 @@ impl Inventory {
         })
     }
 
-    /// Gives the deputy what stands for handles, and closes everything else but `own`, which is afield's. Also the handle of
-    /// standard error.
+    /// Builds the deputy's handle table and closes all other descriptors except `own`, which belong to
+    /// afield. Also returns the handle of standard error.
     pub fn hand_over<'a>(
         &mut self,
         handle_first: u64,
@@ -192,9 +193,9 @@ impl Inventory {
     }
 }
 
-/// The path of a directory or `O_PATH` descriptor, if it still leads there.
+/// Returns the path of a directory or `O_PATH` descriptor, if it still resolves to the same inode.
 fn path_of(number: RawFd, status: &Stat, sort: FileType) -> Option<Vec<u8>> {
-    // The agent's threads do not have the descriptors of its first one.
+    // The agent's threads do not share the main thread's descriptor table.
     let path = std::fs::read_link(format!("/proc/thread-self/fd/{number}")).ok()?;
     let path = path.into_os_string().into_vec();
     let at = Path::new(OsStr::from_bytes(&path));
@@ -206,7 +207,7 @@ fn path_of(number: RawFd, status: &Stat, sort: FileType) -> Option<Vec<u8>> {
     (same && at.is_absolute()).then_some(path)
 }
 
-/// The devices that are the node's own.
+/// Returns the device's name if it is one that the node provides locally, such as `null`.
 fn device(status: &Stat) -> Option<&'static str> {
     match rustix::fs::major(status.st_rdev) {
         1 => device_named(rustix::fs::minor(status.st_rdev)),
@@ -214,7 +215,7 @@ fn device(status: &Stat) -> Option<&'static str> {
     }
 }
 
-/// The name of such a device, by its minor number.
+/// Returns the name of a memory device (major 1) that nodes provide locally, given its minor number.
 pub fn device_named(minor: u32) -> Option<&'static str> {
     match minor {
         3 => Some("null"),

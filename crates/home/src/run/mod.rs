@@ -34,50 +34,51 @@ pub use descriptors::device_named;
 use program::ProgramError;
 pub use start::{StartError, await_other, find_any, report_ready};
 
-/// What to run, and where.
+/// A command to run and the node to run it on.
 #[derive(Debug, Clone)]
 pub struct Job {
-    /// The program's path, if it is not to be found by the command's first word.
+    /// The program's path. If `None`, the first word of `command` is looked up.
     pub program: Option<OsString>,
     /// The command and its arguments; not empty.
     pub command: Vec<OsString>,
-    /// Where it computes.
+    /// The node to run on.
     pub place: Place,
-    /// The user has named it for this job, not for all.
+    /// Whether the user chose the node for this job explicitly, rather than as a default.
     pub is_named: bool,
-    /// The place as the user named it, for messages and `afield ps`.
+    /// The node's name as given by the user, for messages and `afield ps`.
     pub place_name: String,
-    /// The supervisor that sends it, if it is the program of a job that is spread.
+    /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
-    /// The place is one of so many that a command gives, and the job may go to any.
+    /// Number of node instances that the place's command provides. The job may run on any of them.
     pub instances: u32,
-    /// Tell the user about calls that are not supported afield, once each.
+    /// Report each unsupported system call to the user once.
     pub verbose: bool,
-    /// Processes stay afield: calls that are possible only at home fail.
+    /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
-    /// If such a job is better off at home, [`run`] comes back to say so.
+    /// Allows [`run`] to return `Instead::Here` if the job would run better at home.
     pub may_begin_here: bool,
-    /// The same if it needs a parent to come home ever.
+    /// Allows `run` to return `Instead::Below` if the job needs a parent supervisor in order to migrate home.
     pub may_have_parent: bool,
-    /// The parent that this process has for that.
+    /// The parent supervisor that lets this process migrate home, if any.
     pub parent: Option<Parent>,
-    /// Where the agent is found.
+    /// The agent's runtime directory.
     pub runtime: RuntimeDir,
-    /// Arguments with which this program is executed to be the agent if none runs yet, for example `["agent"]`; its directory follows, as `--runtime-dir`.
-    /// `None`: only an agent that is there will do, and nobody is asked anything.
+    /// Arguments for starting afield as the agent if none is running, for example `["agent"]`.
+    /// `--runtime-dir` and its value are appended. If `None`, the agent must already be running and the user
+    /// is never prompted.
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
-/// How a job is to begin that was not started.
+/// The alternative way to start a job that `run` did not start.
 #[derive(Debug, Clone)]
 pub enum Instead {
-    /// At home: this it has lost on its node the last time.
+    /// Start at home. Carries the time that the job's last run lost on its node.
     Here(Duration),
-    /// On this node, [below a supervisor](crate::spread::supervise).
+    /// Start on the given node, [under a supervisor](crate::spread::supervise).
     Below {
-        /// Where.
+        /// The node to run on.
         place: Place,
-        /// The same, as the user knows it.
+        /// The node's user-visible name.
         place_name: String,
     },
 }
@@ -101,7 +102,7 @@ enum RunError {
     Instead(Instead),
     #[error("{0}")]
     Refused(String),
-    /// Ssh would have to ask the user something.
+    /// ssh needs to prompt the user.
     #[error("{0}")]
     Asks(String),
     /// The session ended before the program was executed.
@@ -120,7 +121,7 @@ enum RunError {
 }
 
 impl RunError {
-    /// Exit status, as `env(1)` has them.
+    /// Returns the exit status for this error, following `env(1)`.
     fn status(&self) -> i32 {
         match self {
             Self::Program(error) => error.status(),
@@ -131,18 +132,21 @@ impl RunError {
     }
 }
 
-/// Starts an agent if none runs, and waits until it listens.
+/// Starts an agent if none is running, and waits until it is listening.
 pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), StartError> {
     start::connect(runtime, Some(agent_arguments)).map(drop)
 }
 
-/// Runs the job in this very process: it is described to the agent (which is started if there is none), and the process
-/// then is the deputy of the guest: it ends when and as the guest ends.
+/// Runs the job in the calling process. The job is submitted to the agent, which is started if necessary. The
+/// process then becomes the guest's deputy and exits when the guest does, with the same status.
 ///
-/// Must be called while the process has one thread, with signal dispositions, mask and descriptors as they were
-/// inherited (the caller must not have opened anything that is not close-on-exec, nor have ignored `SIGPIPE`).
-/// Failures of afield's own are reported on standard error and exit with 125; a command that cannot be executed
-/// exits with 126, one that is not found with 127. Returns only if the job is to begin in another way, and may ([`Job::may_begin_here`], [`Job::may_have_parent`]). The process is as it was then.
+/// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors: the
+/// caller must not have opened anything without close-on-exec or ignored `SIGPIPE`. Errors are printed to
+/// standard error. The exit status is 125 for a failure of afield itself, 126 if the command cannot be
+/// executed, and 127 if it is not found.
+///
+/// Returns, leaving the process unchanged, only if the job should start differently and the caller allows
+/// that ([`Job::may_begin_here`], [`Job::may_have_parent`]).
 pub fn run(job: &Job) -> Instead {
     process::frugal_memory();
     let Err(error) = start_job(job);
@@ -154,14 +158,15 @@ pub fn run(job: &Job) -> Instead {
     process::exit(error.status())
 }
 
-/// As [`run`], but comes back with the reason if the program was not executed. The process is as it was then.
+/// Like [`run`], but returns the error message, leaving the process unchanged, if the program was not
+/// executed.
 pub fn attempt(job: &Job) -> String {
     process::frugal_memory();
     let Err(error) = start_job(job);
     without_numbers(&error.to_string())
 }
 
-/// The text without the numbers that Rust adds to the kernel's messages.
+/// Strips Rust's ` (os error N)` suffixes from an error message.
 pub(crate) fn without_numbers(text: &str) -> String {
     let mut rest = text;
     let mut plain = String::with_capacity(text.len());
@@ -173,7 +178,7 @@ pub(crate) fn without_numbers(text: &str) -> String {
     plain
 }
 
-/// Comes back only with an error.
+/// Starts the job and becomes its deputy. Returns only on error.
 fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
     let mut snapshot = Snapshot::take()?;
     let command: Vec<Vec<u8>> = job.command.iter().map(|word| word.clone().into_vec()).collect();
@@ -195,7 +200,7 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
         result = attempt.make(&mut snapshot, program.clone(), command.clone());
     }
     match result {
-        // Not a program of any kind: the shell reads it, as `execvp` has it.
+        // Unknown executable format: run the file as a shell script, as `execvp` does.
         Err(RunError::Execute {
             errno: libc::ENOEXEC, ..
         }) if !program::is_elf(&program) => {
@@ -207,10 +212,10 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
     }
 }
 
-/// The process as the job finds it.
+/// The process state that the job inherits.
 struct Snapshot {
     directory: Vec<u8>,
-    /// The working directory, if its path does not lead to it.
+    /// A descriptor of the working directory, if it cannot be reached by its path.
     way: Option<OwnedFd>,
     umask: u32,
     limits: Vec<(u64, u64)>,
@@ -276,10 +281,10 @@ impl Snapshot {
     }
 }
 
-/// Path of the working directory, and the directory itself if that path does not lead there: it was removed, or something
-/// above it may not be searched.
+/// Returns the working directory's path. Also returns a descriptor if the path does not resolve to the
+/// directory, because it was removed or an ancestor is not searchable.
 fn working_directory() -> rustix::io::Result<(Vec<u8>, Option<OwnedFd>)> {
-    // This asks nobody's permission.
+    // This link needs no search permission on the directory's ancestors.
     let here = "/proc/self/cwd";
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = rustix::fs::open(here, flags, Mode::empty())?;
@@ -299,23 +304,25 @@ fn working_directory() -> rustix::io::Result<(Vec<u8>, Option<OwnedFd>)> {
     Ok((path, Some(directory)))
 }
 
-/// How many sessions a job may outlive before its program is executed.
+/// Maximum number of start attempts when sessions end before the program is executed.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// Count of `RLIMIT_*`.
+/// Number of `RLIMIT_*` resources.
 pub(crate) const LIMITS: u32 = 16;
 
-/// One try to start the program.
+/// An attempt to start the job's program.
 struct Attempt<'a> {
     job: &'a Job,
-    /// As the user wrote it.
+    /// The command name as typed by the user.
     name: String,
 }
 
 impl Attempt<'_> {
-    /// Comes back only with an error. A session or an agent may end just as a job comes to it: the next try gets another. That
-    /// the program has not been executed is certain then, since its node says so before the program can do anything. And where
-    /// another guest has a thread of the job's pid, the next try gets another world.
+    /// Starts the program, retrying where that is safe. Returns only on error.
+    ///
+    /// If the session or agent ends just as the job arrives, the retry gets a new one. The program cannot
+    /// have run, since the node reports the exec before the program can do anything. If another guest's
+    /// thread uses the job's pid, the retry uses another sandbox.
     fn make(
         &self,
         snapshot: &mut Snapshot,
@@ -401,12 +408,12 @@ impl Attempt<'_> {
             ToDeputy::Asks(why) => return Err(RunError::Asks(why)),
             _ => return Err(RunError::Answer),
         };
-        // Once the program has been executed signals are the guest's; until then they do what they do before any `execve`.
+        // After the exec, signals belong to the guest. Until then they act as they would before any `execve`.
         let mask = signals::set_blocked(signals::ALL);
         let outcome = loop {
             break match next_unless_killed(&channel, &mut incoming, mask) {
                 Ok(ToDeputy::Notice(text)) => {
-                    // It may be that nobody reads it.
+                    // Standard error may have no reader.
                     let _ = writeln!(std::io::stderr(), "afield: {text}");
                     continue;
                 }
@@ -428,7 +435,8 @@ impl Attempt<'_> {
         self.become_deputy(snapshot, (channel, runtime), incoming, handle_first, title)
     }
 
-    /// A guest runs a job where it computes itself: it becomes the program. Comes back if that fails.
+    /// Executes the program directly, for a caller that is already a guest on the target node. Returns only
+    /// on failure.
     fn execute_here(&self, snapshot: &Snapshot, request: Request) -> RunError {
         let Request::Run(request) = request else {
             return RunError::Answer;
@@ -441,7 +449,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// The process is the guest's deputy until its end.
+    /// Turns this process into the guest's deputy for the rest of its life.
     fn become_deputy(
         &self,
         snapshot: &mut Snapshot,
@@ -493,7 +501,7 @@ impl Attempt<'_> {
     }
 }
 
-/// What a process that becomes the deputy of a job's first guest knows.
+/// The state needed to become the root deputy of a job.
 struct Standing {
     channel: OwnedFd,
     incoming: Incoming,
@@ -507,12 +515,13 @@ struct Standing {
 }
 
 impl Standing {
-    /// Until the guest's end, which is the process's. Comes back with an error if there can be no deputy.
+    /// Serves as the deputy until the guest terminates, then exits. Returns only if the deputy cannot be set
+    /// up.
     fn serve(mut self) -> io::Result<std::convert::Infallible> {
         interrupt::install();
         // The guest's own limit on descriptors is enforced on the node.
         process::raise_limit(libc::RLIMIT_NOFILE);
-        // The guest may be under way: what comes with messages for its deputy may be here.
+        // The guest may already be running, so keep any descriptors received with queued messages.
         let own = std::iter::once(self.channel.as_fd()).chain(self.incoming.descriptors());
         let (handles, stderr) = self.inventory.hand_over(self.handle_first, own);
         let deputy = Deputy::new(Parts {
@@ -533,7 +542,8 @@ impl Standing {
     }
 }
 
-/// An agent that ends before it has accepted a job has asked no node to do anything for it.
+/// Makes a closed channel a retryable error: an agent that exits before accepting a job has not started it on
+/// any node.
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {
@@ -543,7 +553,7 @@ fn before_acceptance(error: RunError) -> RunError {
     }
 }
 
-/// The next message of the agent.
+/// Waits for the agent's next control message.
 fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError> {
     let frame = incoming.wait_frame(channel.as_fd())?;
     if frame.kind != Kind::Control {
@@ -552,7 +562,7 @@ fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError
     Ok(wire::decode(&frame.payload)?)
 }
 
-/// The same, with signals blocked except for those that are not in `mask` while it waits.
+/// Waits for the agent's next control message, with the signal mask set to `mask` only while sleeping.
 fn next_unless_killed(
     channel: &OwnedFd,
     incoming: &mut Incoming,
@@ -560,7 +570,7 @@ fn next_unless_killed(
 ) -> Result<ToDeputy, RunError> {
     loop {
         if let Some(frame) = incoming.next_frame()? {
-            // A guest that could not execute its program has closed its descriptors, and is heard of next.
+            // A guest whose exec failed closes its descriptors before the failure is reported.
             if frame.kind == Kind::Handle {
                 continue;
             }
@@ -576,7 +586,7 @@ fn next_unless_killed(
     }
 }
 
-/// What `ps` is to show.
+/// The command name and arguments for `ps` to show.
 struct Title {
     name: Vec<u8>,
     arguments: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Finding the program as `execvp` does.
+//! Program lookup following the rules of `execvp`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -8,10 +8,10 @@ use rustix::fs::{Access, AtFlags, CWD, FileType};
 use rustix::io::Errno;
 use thiserror::Error;
 
-/// Where programs are if the environment does not say.
+/// The search path used if `PATH` is unset.
 const PATH_DEFAULT: &[u8] = b"/bin:/usr/bin";
 
-/// Why there is none.
+/// The program was not found or is not executable.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{name}: {}", std::io::Error::from(*errno))]
 pub struct ProgramError {
@@ -20,13 +20,14 @@ pub struct ProgramError {
 }
 
 impl ProgramError {
-    /// Exit status, as `env(1)` has it.
+    /// Returns the exit status for this error, following `env(1)`.
     pub fn status(&self) -> i32 {
         if self.errno == Errno::NOENT { 127 } else { 126 }
     }
 }
 
-/// The path to execute. A name with a slash in it is that path; others are looked for in `path`.
+/// Returns the path to execute. A name containing a slash is used directly; other names are searched for in
+/// `path`.
 pub fn find(name: &[u8], path: Option<&[u8]>) -> Result<Vec<u8>, ProgramError> {
     let error = |errno| ProgramError {
         name: String::from_utf8_lossy(name).into_owned(),
@@ -63,7 +64,7 @@ fn executable(path: &[u8]) -> Result<(), Errno> {
     rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS)
 }
 
-/// Whether a file is a program of some machine's, and nothing that a shell could read.
+/// Returns whether a file is an ELF binary of any architecture, and hence not a shell script.
 pub fn is_elf(path: &[u8]) -> bool {
     let mut head = [0; 4];
     let open = std::fs::File::open(std::ffi::OsStr::from_bytes(path));
@@ -88,7 +89,7 @@ mod tests {
             (b"passwd", b"/nowhere:/etc", 126),
         ] {
             if name == b"passwd" && rustix::process::geteuid().is_root() {
-                // No execute bit at all: not even root may.
+                // Without any execute bit, not even root may execute the file.
             }
             assert_eq!(find(name, Some(path)).unwrap_err().status(), status, "{name:?}");
         }

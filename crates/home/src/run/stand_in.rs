@@ -1,6 +1,8 @@
-//! A process at home whose program goes on on a node: it executes this one in the program's place, and is its deputy.
+//! Entry point for a process that migrates from home to a node: it executes afield in place of its program
+//! and becomes the deputy.
 //!
-//! The agent has it do so when the node has all of the program ([`crate::agent`]'s `outbound`). All signals are blocked.
+//! The agent triggers the exec once the node has the complete process image (`outbound` in [`crate::agent`]).
+//! All signals are blocked on entry.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -17,24 +19,25 @@ use crate::channel::Incoming;
 use crate::deputy::{Terminal, out_of_the_way};
 use crate::sys::{process, signals};
 
-/// The word by which this program knows what it is executed for. The number of its channel to the agent follows.
+/// The command-line word that selects this entry point. It is followed by the descriptor number of the
+/// channel to the agent.
 pub const WORD: &str = "stand-in";
 
-/// What the agent says first on that channel.
+/// The agent's first message to a migrated process that is becoming a deputy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
-    /// What the process has open.
+    /// The process's open descriptors.
     pub inventory: Inventory,
-    /// What handle zero of that is now.
+    /// The real handle that corresponds to handle 0 in `inventory`.
     pub handle_first: u64,
-    /// The program's name, and its arguments with a NUL after each, for `ps`.
+    /// The command name for `ps`. `arguments` holds the NUL-terminated arguments.
     pub name: Vec<u8>,
     pub arguments: Vec<u8>,
-    /// The agent's directory.
+    /// The agent's runtime directory.
     pub runtime: Vec<u8>,
 }
 
-/// Is the deputy until the guest's end. Comes back with an error if it cannot be.
+/// Serves as the deputy until the guest terminates. Returns only if setup fails.
 pub fn follow(words: &[OsString]) -> Result<Infallible, String> {
     process::frugal_memory();
     let number = words.first().and_then(|word| word.to_str()?.parse().ok());

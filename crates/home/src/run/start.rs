@@ -1,4 +1,4 @@
-//! Reaching the agent; starting it if there is none.
+//! Connects to the agent, starting it on demand.
 
 use std::ffi::{CString, OsString};
 use std::io::{self, Read, Write};
@@ -17,49 +17,49 @@ use thiserror::Error;
 use crate::runtime::{RuntimeDir, RuntimeError};
 use crate::sys::process::{self, Forked};
 
-/// Longest wait for an agent to listen.
+/// Maximum time to wait for a new agent to start listening.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Tells an agent which descriptor to close when it listens.
+/// Environment variable naming the descriptor on which a new agent reports that it is listening.
 pub const READY_VARIABLE: &str = "AFIELD_READY_FD";
 
-/// Why there is no agent.
+/// An error while connecting to or starting the agent.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Its directory cannot be used.
+    /// The runtime directory is unusable.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// Something of the directory's cannot be used.
+    /// A file in the runtime directory is unusable.
     #[error("{}: {source}{}", path.display(), way_out(source))]
     Io {
-        /// What.
+        /// The file's path.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// None runs, and none is to be started.
+    /// No agent is running, and the caller did not allow starting one.
     #[error("the agent has ended")]
     None,
-    /// No process could be made for it.
+    /// The agent process could not be created.
     #[error("agent: {0}")]
     Process(io::Error),
-    /// It ended instead of listening.
+    /// The agent exited before it started listening.
     #[error("the agent did not start: {said} (log: {})", log.display())]
     Ended {
-        /// Its last line.
+        /// The last line of the agent's log.
         said: String,
-        /// Where there may be more.
+        /// The path of the agent's log.
         log: PathBuf,
     },
-    /// It does not listen in time.
+    /// The agent did not start listening in time.
     #[error("the agent does not answer within {} s (log: {})", START_TIME_MAX.as_secs(), log.display())]
     Slow {
-        /// Where it may say why.
+        /// The path of the agent's log.
         log: PathBuf,
     },
 }
 
-/// What helps where there is no room.
+/// Returns a hint to append to disk-full and quota errors.
 fn way_out(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -69,7 +69,8 @@ fn way_out(error: &io::Error) -> &'static str {
     }
 }
 
-/// Connects to the agent that sees the files which this process sees; it is started if there is none. Gives its directory as well.
+/// Connects to the agent with this process's mount namespace and root, starting it if necessary. Returns the
+/// socket and the agent's runtime directory.
 pub fn connect(
     runtime: &RuntimeDir,
     agent_arguments: Option<&[OsString]>,
@@ -81,12 +82,12 @@ pub fn connect(
     let agent_arguments = agent_arguments.ok_or(StartError::None)?;
     let own = runtime.of_own_view();
     let runtime = match try_connect(runtime)? {
-        // Another process may have started one since it was looked for.
+        // Another process may have started an agent since the check above.
         Some(_) if !runtime.has_own_view() => &own,
         _ => runtime,
     };
     match start_once(runtime, agent_arguments) {
-        // The last one with this view has just removed its directory.
+        // The previous agent for this file system view has just removed its directory.
         Err(StartError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             start_once(runtime, agent_arguments)
         }
@@ -94,7 +95,8 @@ pub fn connect(
     }
 }
 
-/// An agent with this process's view of files, and its directory; `None` if none listens.
+/// Connects to a running agent with this process's mount namespace and root. Returns the socket and the
+/// agent's directory, or `None` if none is listening.
 fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
     let own = runtime.of_own_view();
     if let Some(socket) = try_connect(&own)? {
@@ -104,7 +106,8 @@ fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartErro
     Ok(socket.map(|socket| (socket, runtime.clone())))
 }
 
-/// The agent that a command is about which starts none: the one with this process's view of files, or else that of the directory itself.
+/// Connects to a running agent without starting one. Prefers the agent with this process's mount namespace
+/// and root, and falls back to the one in `runtime` itself.
 pub fn find_any(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
     match find(runtime)? {
         Some(found) => Ok(Some(found)),
@@ -117,7 +120,7 @@ fn start_once(
     agent_arguments: &[OsString],
 ) -> Result<(OwnedFd, RuntimeDir), StartError> {
     runtime.prepare()?;
-    // Whoever has this lock starts one; the others find it when they get the lock.
+    // The first holder of this lock starts the agent. Later holders find it running.
     let path = runtime.path().join("start.lock");
     let at = |source| StartError::Io {
         path: path.clone(),
@@ -138,7 +141,7 @@ fn start_once(
         }
     }
     let socket = match try_connect(runtime)? {
-        // Another process was quicker; it need not have the same view.
+        // Another process won the race, and its agent has a different file system view.
         Some(_) if !runtime.has_own_view() => {
             drop(lock);
             return start_once(&runtime.of_own_view(), agent_arguments);
@@ -147,7 +150,7 @@ fn start_once(
         None => {
             if let Some(why) = runtime.instead() {
                 let path = runtime.path().display();
-                // It may be that nobody reads it.
+                // Standard error may have no reader.
                 let _ = writeln!(io::stderr(), "afield: {why}; the agent uses {path}");
             }
             start(runtime, agent_arguments)?;
@@ -157,7 +160,7 @@ fn start_once(
     Ok((socket, runtime.clone()))
 }
 
-/// A connection, or `None` if nobody listens.
+/// Connects to the agent's socket. Returns `None` if no agent is listening.
 fn try_connect(runtime: &RuntimeDir) -> Result<Option<OwnedFd>, StartError> {
     match UnixStream::connect(runtime.socket()) {
         Ok(socket) => Ok(Some(socket.into())),
@@ -176,7 +179,8 @@ fn try_connect(runtime: &RuntimeDir) -> Result<Option<OwnedFd>, StartError> {
     }
 }
 
-/// Starts an agent that belongs to no terminal, session or process here, and waits until it listens.
+/// Starts an agent detached from the caller's terminal, session and process tree, and waits until it is
+/// listening.
 fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), StartError> {
     let log_path = runtime.log();
     let at = |source| StartError::Io {
@@ -218,7 +222,7 @@ fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), Start
         [b"AFIELD_RUNTIME_DIR=".to_vec(), directory].concat(),
         format!("{READY_VARIABLE}=3").into_bytes(),
     ]));
-    // Without a signal for this process, which may have SIGCHLD blocked and would pass it on to the guest.
+    // Use no exit signal: a blocked `SIGCHLD` would stay pending and be forwarded to the guest.
     match process::fork_raw(0, false) {
         Err(errno) => return Err(StartError::Process(io::Error::from_raw_os_error(errno))),
         Ok(Forked::Parent(child)) => {
@@ -249,7 +253,7 @@ fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), Start
     await_ready(runtime, ready)
 }
 
-/// The agent writes a byte when it listens. The end without one is its death.
+/// Waits for the byte that the agent writes once it is listening. End of file means that the agent died.
 fn await_ready(runtime: &RuntimeDir, ready: OwnedFd) -> Result<(), StartError> {
     let deadline = Instant::now() + START_TIME_MAX;
     loop {
@@ -286,13 +290,13 @@ fn ended(runtime: &RuntimeDir) -> StartError {
     }
 }
 
-/// Where an agent that was started on demand tells that it listens.
+/// Returns the descriptor on which an agent started on demand reports that it is listening.
 fn ready_number() -> Option<i32> {
     std::env::var(READY_VARIABLE).ok()?.parse().ok()
 }
 
-/// For an agent that was started on demand while another one is there: waits until that listens. False if it does not in
-/// time, or if nobody waits for this one.
+/// Waits for a competing agent to start listening. Called by an agent that finds another one already running.
+/// Returns `false` on timeout or if this agent was not started on demand.
 pub fn await_other(runtime: &RuntimeDir) -> bool {
     let deadline = Instant::now() + START_TIME_MAX / 2;
     while ready_number().is_some() && Instant::now() < deadline {
@@ -304,7 +308,7 @@ pub fn await_other(runtime: &RuntimeDir) -> bool {
     false
 }
 
-/// For the agent: tells whoever started it that it listens.
+/// Notifies the process that started this agent that it is listening.
 pub fn report_ready() {
     let Some(number) = ready_number() else { return };
     if number > 2 {

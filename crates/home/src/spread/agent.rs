@@ -1,4 +1,4 @@
-//! The supervisor's connections to the agent: one on which it hears what becomes of nodes, and one for each program that is moved.
+//! The supervisor's connections to the agent: one for node updates, and one per migration.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -12,7 +12,7 @@ use crate::messages::{Greeting, Request};
 use crate::run::start;
 use crate::sys::process;
 
-/// A connection, as long as there is one.
+/// A connection from the supervisor to the agent.
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,
@@ -20,7 +20,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the agent, which is started if there is none, to hear of nodes.
+    /// Connects to the agent, starting it if necessary, and subscribes to node updates.
     pub fn open(spread: &Spread) -> Result<Self, String> {
         let request = Request::Spread {
             nodes: spread.nodes.clone(),
@@ -29,7 +29,8 @@ impl Connection {
         Self::ask(spread, &request)
     }
 
-    /// Has the agent move a process to a node, or home. Closing the connection means that it is to stay.
+    /// Asks the agent to migrate a process to a node, or home if `node` is `None`. Closing the connection
+    /// cancels the migration.
     pub fn move_to(spread: &Spread, pid: u32, node: Option<usize>) -> Result<Self, String> {
         let (place, place_name) = match node {
             None => (None, "home".to_owned()),
@@ -81,12 +82,12 @@ impl Connection {
         Some(peer.pid.as_raw_nonzero().get() as u32)
     }
 
-    /// To wait on.
+    /// Returns the socket, for polling.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// What it says next; `None`: nothing yet.
+    /// Returns the agent's next message without blocking, or `None` if there is none yet.
     pub fn next<Message: DeserializeOwned>(&mut self) -> Result<Option<Message>, ChannelError> {
         loop {
             if let Some(frame) = self.incoming.next_frame()? {
@@ -104,7 +105,7 @@ impl Connection {
     }
 }
 
-/// Which ssh gets.
+/// Returns this process's environment, which the agent passes to ssh.
 fn environment() -> Vec<Vec<u8>> {
     let environment = process::environment().into_iter();
     environment.map(|entry| entry.into_bytes()).collect()

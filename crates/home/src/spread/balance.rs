@@ -1,6 +1,8 @@
-//! Moves long programs from busy or slow machines to free ones. The planner says which program and when, and the agent moves it.
+//! Migrates long-running programs from busy or slow machines to idle ones. The planner selects the program
+//! and the time, and the agent performs the migration.
 //!
-//! The agent traces a program to move it from home. Where only ancestors may do that ([`Scope`]), the supervisor, which is an ancestor, first has the program permit it.
+//! The agent must trace a program to migrate it from home. Where only ancestors may trace ([`Scope`]), the
+//! supervisor, which is an ancestor, first makes the program grant the agent permission.
 
 use std::time::{Duration, Instant};
 
@@ -14,30 +16,30 @@ use super::{caller, sys, ties};
 use crate::messages::Answer;
 use crate::ptrace_scope::Scope;
 
-/// Between two looks whether a program should move.
+/// Interval between checks for a program to migrate.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// Moving programs.
+/// The supervisor's load-balancing state.
 #[derive(Debug)]
 pub struct Balance {
     next: Instant,
     current: Option<Move>,
-    /// A program that has to permit its move first, and the thread that does so.
+    /// A migration waiting for the program to permit tracing, and the thread that will grant it.
     allowing: Option<(u32, Order)>,
-    /// How many have moved.
+    /// Number of completed migrations.
     pub moves: u64,
 }
 
-/// A program that is to move.
+/// A planned migration of one program.
 #[derive(Debug, Clone, Copy)]
 struct Order {
     process: u32,
     ticket: Ticket,
-    /// Where to, if not home.
+    /// The target node, or `None` for home.
     node: Option<usize>,
 }
 
-/// The program that is being moved.
+/// A migration in progress.
 #[derive(Debug)]
 struct Move {
     order: Order,
@@ -56,12 +58,13 @@ impl Default for Balance {
 }
 
 impl Balance {
-    /// Whether a program is being moved or about to be: only one moves at a time.
+    /// Returns whether a migration is in progress or about to start. Only one runs at a time.
     fn is_moving(&self) -> bool {
         self.current.is_some() || self.allowing.is_some()
     }
 
-    /// Whether this process executes a program only to become one that comes home: it is that program's deputy, or a child with which the deputy tries it.
+    /// Returns whether an `execve` by `process` is part of a migration home: it is the migrating program's
+    /// deputy or that deputy's trial child.
     pub fn brings_home(&self, process: u32) -> bool {
         let current = self.current.as_ref().map(|current| current.order);
         let current = current.filter(|order| order.node.is_none());
@@ -71,13 +74,14 @@ impl Balance {
 }
 
 impl Supervisor {
-    /// When [`balance`](Self::balance) is due. Programs at home are looked at anyway, so this is for those on nodes.
+    /// Returns when [`balance`](Self::balance) is next due. Needed only for programs on nodes, since those at
+    /// home are polled anyway.
     pub(super) fn next_balance(&self) -> Option<Instant> {
         let is_worth_it = !self.balance.is_moving() && self.running.is_any_away();
         is_worth_it.then_some(self.balance.next)
     }
 
-    /// Begins to move a program, if one should.
+    /// Starts a migration if the planner recommends one.
     pub(super) fn balance(&mut self, now: Instant) {
         self.go_on_moving();
         if now < self.balance.next || self.balance.is_moving() {
@@ -91,7 +95,7 @@ impl Supervisor {
         let Some(process) = self.running.process_of(ticket) else {
             return self.placing.relocated(None);
         };
-        // A shell is ready for a moment whenever it begins a program, and then waits for that.
+        // A shell is briefly runnable whenever it starts a program, and then waits for it.
         if self.is_here(process) && caller::ready_thread(process).is_none() {
             return self.placing.postponed();
         }
@@ -112,22 +116,22 @@ impl Supervisor {
         }
     }
 
-    /// Whether a program computes at home.
+    /// Returns whether the program in `process` is running at home.
     fn is_here(&self, process: u32) -> bool {
         let is_here = |running: &Running| running.node.is_none();
         self.running.get(process).is_some_and(is_here)
     }
 
-    /// Whether the agent may trace a program only if that allows it.
+    /// Returns whether the program must grant the agent permission to trace it.
     fn needs_permission(&self, order: &Order) -> bool {
         order.node.is_some()
             && self.is_here(order.process)
-            // The job's first process has permitted it before its first program.
+            // The job's first process granted permission before its first exec.
             && Some(order.process) != self.child
             && Scope::here() == Scope::Descendants
     }
 
-    /// Stops a thread of a process that is to permit the move; gives the thread.
+    /// Interrupts a thread of `process` so that it can grant tracing permission. Returns the thread id.
     fn ask_permission(&mut self, process: u32) -> Option<u32> {
         let thread = caller::ready_thread(process)?;
         if self.traced.contains_key(&thread) || sys::seize(thread).is_err() {
@@ -142,10 +146,11 @@ impl Supervisor {
         sys::interrupt(thread).ok().map(|()| thread)
     }
 
-    /// Has a stopped thread permit the agent to trace its process. Gives the signal with which the thread goes on.
+    /// Injects `PR_SET_PTRACER` for the agent into a stopped thread. Returns the signal to resume the thread
+    /// with.
     pub(super) fn allow_agent(&self, thread: u32) -> i32 {
         let agent = self.agent.as_ref().and_then(Connection::agent);
-        // If this fails, the agent says why it cannot move the program.
+        // If this fails, the agent reports why it cannot migrate the program.
         let Some(agent) = agent.filter(|_| !caller::has_other_filter(thread)) else {
             return 0;
         };
@@ -154,7 +159,8 @@ impl Supervisor {
         made.map_or(0, |(_, signal)| signal)
     }
 
-    /// Moves the program that had to permit it, once its thread does not stop for that any more.
+    /// Starts a migration that was waiting for tracing permission, once the granting thread has been
+    /// released.
     pub(super) fn go_on_moving(&mut self) {
         let waits = |(thread, _): &(u32, Order)| {
             let traced = self.traced.get(thread);
@@ -171,14 +177,14 @@ impl Supervisor {
         match Connection::move_to(&self.spread, order.process, order.node) {
             Ok(agent) if self.wait_for(agent.as_fd(), MOVE).is_ok() => {
                 self.balance.current = Some(Move { order, agent });
-                // Some of it may have come with the greeting.
+                // Replies may already have been buffered along with the greeting.
                 self.hear_of_move();
             }
             _ => self.placing.relocated(None),
         }
     }
 
-    /// The agent says how a move goes.
+    /// Handles the agent's messages about the current migration.
     pub(super) fn hear_of_move(&mut self) {
         let Some(current) = &mut self.balance.current else {
             return;

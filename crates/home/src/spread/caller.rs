@@ -1,4 +1,4 @@
-//! What is known of a process that is about to execute a program.
+//! Inspects a process that is about to execute a program.
 
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
@@ -15,19 +15,21 @@ use super::sys::{self, Notification};
 /// Maximum number of arguments to read. The node finds a later `-march=native`, and sends the program home.
 const ARGUMENTS_MAX: usize = 512;
 
-/// Bytes of a path or an argument that are looked at.
+/// Maximum number of bytes read from a path or argument.
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// Bytes of a page, behind which there may be nothing.
+/// Page size. Reads stop at page boundaries, since the next page may be unmapped.
 const PAGE_BYTES: u64 = 4096;
 
-/// Permission bits.
+/// The execute permission bits for user, group and others.
 const ANYBODY_EXECUTES: u32 = 0o111;
 
-/// Namespaces that home and the process must have in common, so that a deputy is to its agent what it seems.
+/// Namespaces that a process must share with home, so that the agent interprets its deputy's paths and ids
+/// correctly.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
-/// What a process is about to execute, as far as its memory tells: path, program and file.
+/// Reads a pending `execve` from the caller's memory. Returns the path, the program's identity and the file's
+/// metadata.
 pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
     let (directory, path, arguments) = match i64::from(call.call) {
         libc::SYS_execve => (libc::AT_FDCWD, call.arguments[0], call.arguments[1]),
@@ -35,7 +37,7 @@ pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
     };
     let path = text(call.thread, path)?;
     let at = path_from_here(call.thread, directory, &path);
-    // Most names that a search through PATH tries are of no file.
+    // A `PATH` search mostly tries files that do not exist.
     let is_program = |status: &Metadata| status.is_file() && status.mode() & ANYBODY_EXECUTES != 0;
     let status = fs::metadata(&at).ok().filter(is_program)?;
     let path = match path.is_empty() {
@@ -73,13 +75,13 @@ fn has_native_flag(thread: u32, arguments: &[u8]) -> bool {
     native_flags::find(arguments).is_some() || native_flags::response_files(arguments).any(in_file)
 }
 
-/// The text at an address, cut where it is too long.
+/// Reads a NUL-terminated string from a thread's memory, truncating it if it is too long.
 pub fn text(thread: u32, address: u64) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     let mut piece = [0u8; TEXT_BYTES_MAX];
     while text.len() < TEXT_BYTES_MAX {
         let at = address.checked_add(text.len() as u64)?;
-        // Not beyond the page, which may be the last one. Most texts are short.
+        // Do not cross into the next page, which may be unmapped. Most strings are short.
         let length = (PAGE_BYTES - at % PAGE_BYTES).min(256) as usize;
         let length = sys::read_memory(thread, at, &mut piece[..length])
             .ok()
@@ -93,7 +95,7 @@ pub fn text(thread: u32, address: u64) -> Option<Vec<u8>> {
     Some(text)
 }
 
-/// A path of another process, from here.
+/// Converts another thread's directory descriptor and path into a path that this process can use.
 fn path_from_here(thread: u32, directory: i32, path: &[u8]) -> PathBuf {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     if path.is_absolute() {
@@ -109,7 +111,7 @@ fn path_from_here(thread: u32, directory: i32, path: &[u8]) -> PathBuf {
     }
 }
 
-/// Whether a program with this file changes who the process is.
+/// Returns whether executing the file would change the effective user or group (setuid or setgid).
 pub fn gains_privilege(status: &Metadata) -> bool {
     let user = status.mode() & libc::S_ISUID != 0 && status.uid() != rustix::process::geteuid().as_raw();
     let group = status.mode() & (libc::S_ISGID | libc::S_IXGRP) == libc::S_ISGID | libc::S_IXGRP
@@ -117,18 +119,18 @@ pub fn gains_privilege(status: &Metadata) -> bool {
     user || group
 }
 
-/// What a process must have in common with this one to be sent to a node.
+/// The namespaces, root and user that a process must share with the supervisor to be dispatched to a node.
 #[derive(Debug)]
 pub struct Surroundings {
     namespaces: [u64; NAMESPACES.len()],
     root: (u64, u64),
     user: u32,
-    /// The process's program.
+    /// Device and inode of the process's executable.
     program: (u64, u64),
 }
 
 impl Surroundings {
-    /// Those of a process.
+    /// Reads the namespaces, root, user and executable of `process` (a pid or `self`).
     pub fn of(process: &str) -> io::Result<Self> {
         let mut namespaces = [0; NAMESPACES.len()];
         for (namespace, name) in namespaces.iter_mut().zip(NAMESPACES) {
@@ -143,12 +145,12 @@ impl Surroundings {
         })
     }
 
-    /// Whether a file is the program of the process that they are of.
+    /// Returns whether `file` is the executable of the process that `self` describes.
     pub fn is_own_program(&self, file: &Metadata) -> bool {
         identity(file) == self.program
     }
 
-    /// Whether a process has the same.
+    /// Returns whether `process` has the same namespaces, root and user.
     pub fn has(&self, process: u32) -> bool {
         Self::of(&process.to_string()).is_ok_and(|other| {
             (other.namespaces, other.root, other.user) == (self.namespaces, self.root, self.user)
@@ -160,19 +162,19 @@ fn identity(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
-/// What a process has used, without its children.
+/// The resource usage of a process, excluding its children.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
-    /// CPU time, by which it is worth being on a node.
+    /// CPU time that would benefit from a node: user time plus at most as much system time.
     pub cpu: Duration,
-    /// Resident set, in bytes.
+    /// Resident set size in bytes.
     pub memory: u64,
-    /// It had a CPU when it was looked at, or waited for one.
+    /// Whether the process was runnable when sampled.
     pub is_ready: bool,
 }
 
 impl Usage {
-    /// What it has used since it had computed for so long.
+    /// Returns this usage with `before` subtracted from the CPU time.
     pub fn since(self, before: Duration) -> Self {
         Self {
             cpu: self.cpu.saturating_sub(before),
@@ -181,21 +183,22 @@ impl Usage {
     }
 }
 
-/// The parent of a process.
+/// Returns the parent pid of `process`.
 pub fn parent(process: u32) -> Option<u32> {
     state(process).map(|(parent, _)| parent)
 }
 
-/// The parent of a process, and what it has used; also of one that has ended and was not waited for.
+/// Returns a process's parent pid and resource usage. Also works for zombies.
 pub fn state(process: u32) -> Option<(u32, Usage)> {
     let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).ok()?;
     let mut fields = stat.get(stat.rfind(')')? + 2..)?.split_ascii_whitespace();
     let is_ready = fields.next() == Some("R");
-    // From the fourth one of proc(5) on.
+    // Continue from field 4 of proc(5).
     let mut fields = fields.map(|field| field.parse::<u64>().unwrap_or(0));
     let parent = fields.next()?;
     let (user, system) = (fields.nth(9)?, fields.next()?);
-    // Who is in the kernel for longer than that makes and removes files, say: on a node these would be round trips.
+    // Cap system time at user time. The excess is typically file operations, which would be round trips on a
+    // node.
     let ticks = user + system.min(user);
     let pages = fields.nth(8)?;
     let rate = rustix::param::clock_ticks_per_second().max(1);
@@ -215,7 +218,7 @@ pub fn is_stopped(process: u32) -> bool {
         .is_some_and(|state| state.starts_with('T'))
 }
 
-/// A thread of a process that computes: stopping it interrupts no call.
+/// Returns a runnable thread of `process`, which can be stopped without interrupting a blocking call.
 pub fn ready_thread(process: u32) -> Option<u32> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).ok()?;
     let threads = threads.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -225,7 +228,7 @@ pub fn ready_thread(process: u32) -> Option<u32> {
     })
 }
 
-/// Whether a thread has a system-call filter besides that of its supervisor.
+/// Returns whether a thread has a seccomp filter other than the supervisor's.
 pub fn has_other_filter(thread: u32) -> bool {
     let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
     let count = status
@@ -234,7 +237,7 @@ pub fn has_other_filter(thread: u32) -> bool {
     count.is_none_or(|count| count.trim() != "1")
 }
 
-/// The process of a thread.
+/// Returns the pid of the process that `thread` belongs to.
 pub fn process_of(thread: u32) -> Option<u32> {
     let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;

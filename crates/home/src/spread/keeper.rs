@@ -1,4 +1,5 @@
-//! Serves the filter when the supervisor has ended: a process that stays behind, as a compiler's server, could execute nothing otherwise.
+//! Serves the seccomp listener after the supervisor exits. Otherwise processes that outlive the job, such as
+//! a compiler daemon, could not call `execve`.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -10,7 +11,7 @@ use super::{lending, sys};
 use crate::runtime::RuntimeDir;
 use crate::sys::process::{self, Forked};
 
-/// The process that waits for the supervisor's end, which would be noticed by nobody if that is killed.
+/// A standby process that takes over the seccomp listener when the supervisor exits, even if it is killed.
 #[derive(Debug)]
 pub struct Keeper(u32);
 
@@ -37,7 +38,8 @@ impl Keeper {
         }
     }
 
-    /// The supervisor ends: if no process has the filter any more, nor does the keeper stay.
+    /// Kills the standby process if no process uses the filter any more. Called when the supervisor is done
+    /// with `listener`.
     pub fn leave(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

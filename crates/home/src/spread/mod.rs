@@ -52,54 +52,56 @@ use returned::{ParentSupervisor, Returning};
 use supervisor::{Supervised, Supervisor};
 pub(crate) use sys::{FILTER_FLAGS, filter_bytes};
 
-/// A job that is spread over nodes.
+/// The configuration of a job whose programs are distributed over nodes.
 #[derive(Debug, Clone)]
 pub struct Spread {
-    /// Nodes that its programs may go to, with the names by which the user knows them.
+    /// The nodes available to the job, each with its user-visible name.
     pub nodes: Vec<(Place, String)>,
-    /// Set if the user has named a node for the whole job, and it begins here nevertheless.
+    /// Set if the job starts at home although the user named a node for it.
     pub begun_here: Option<BegunHere>,
-    /// As `run --verbose`.
+    /// The `run --verbose` flag.
     pub verbose: bool,
-    /// Where the agent is found.
+    /// The agent's runtime directory.
     pub runtime: RuntimeDir,
-    /// Programs whose place the user has chosen.
+    /// Programs whose placement the user has fixed.
     pub pins: Pins,
-    /// The file in which it is kept what programs use.
+    /// The file that stores the programs' resource profiles.
     pub profiles: PathBuf,
-    /// Arguments with which this program is executed to be the agent if none runs yet; empty: then there is to be none.
+    /// Arguments for starting afield as the agent if none is running. If empty, no agent is started.
     pub agent_arguments: Vec<OsString>,
 }
 
-/// A job that is better off at home than on its node.
+/// A job that was started at home because it ran poorly on its node before.
 #[derive(Debug, Clone)]
 pub struct BegunHere {
-    /// The program by which such jobs are recognised.
+    /// The program identity used to recognize later runs of the job.
     pub program: Program,
-    /// The time that such a job has lost on the node by waiting. If this one computes for longer here, the next one begins on the node again.
+    /// The time that an earlier run lost on the node waiting for home. If this run uses more CPU time than
+    /// that, the next starts on the node again.
     pub lost: Duration,
 }
 
 /// Why a job was not started.
 #[derive(Debug, Error)]
 pub enum SpreadError {
-    /// A process, a descriptor, or what else the kernel refuses.
+    /// Creating a process, descriptor or other kernel resource failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What the kernel said.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The job computes on a node, or is below another supervisor. A process has one such filter.
+    /// The job already runs on a node or under another supervisor. A process can have only one seccomp
+    /// listener.
     #[error("its programs are already being spread")]
     Supervised,
-    /// The first process could not install the filter.
+    /// The job's first process could not install the seccomp filter.
     #[error("the kernel does not let programs be sent to nodes: {0} (see `afield doctor`)")]
     Filter(String),
 }
 
-/// What this file says of programs, those with the most CPU time first.
+/// Returns the program summaries stored in `profiles`, by descending CPU time.
 pub fn known(profiles: &Path) -> Vec<Known> {
     placing::read(profiles).unwrap_or_default().by_name()
 }
@@ -108,19 +110,20 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> SpreadError {
     move |source| SpreadError::Io { what, source }
 }
 
-/// Runs a job: `execute` becomes its first program, or says why not and gives the exit code. Ends as the job does.
+/// Runs a job under a supervisor and exits with the job's status. `execute` runs in the child: it executes
+/// the first program, or prints an error and returns an exit code.
 ///
-/// Must be called while the process has one thread, with signal dispositions, mask and descriptors as they were inherited.
+/// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors.
 pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, SpreadError> {
     process::frugal_memory();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
-    // It must not be below the filter, so it is there before.
+    // Start the agent first, so that it does not inherit the filter.
     let agent = agent::Connection::open(&spread);
     let tracer = agent.as_ref().ok().and_then(agent::Connection::agent);
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
     let first = || {
-        // It may move the program, which may compute for long.
+        // Let the agent trace this process, so that it can migrate a long-running program.
         if let Some(tracer) = tracer {
             masks::allow_tracer(tracer);
         }
@@ -157,10 +160,12 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     )
 }
 
-/// Makes this process the parent of a job that begins on the only node of `spread`, and its supervisor if the job comes home. That is for systems where only ancestors may trace a process. `execute`
-/// becomes the job's root deputy, or gives the exit code. This process ends as the job does, and the job ends with it.
+/// Makes this process the parent of a job that starts on the only node of `spread`, and its supervisor if the
+/// job migrates home. Used on systems where only ancestors may trace a process. `execute` becomes the job's
+/// root deputy or returns an exit code. This process exits with the job's status, and the job is killed if
+/// this process dies.
 ///
-/// Must be called as [`run`].
+/// The preconditions of [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
     process::frugal_memory();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
@@ -173,7 +178,8 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
     };
     let first = || {
         process::end_with_parent(libc::SIGKILL);
-        // The supervisor first closes what it has inherited, so that others see when the job closes it.
+        // Wait until the supervisor has closed its inherited descriptors, so that peers notice when the job
+        // closes them.
         let is_ready = rustix::io::read(&parent.channel, &mut [0]) == Ok(1);
         match is_ready && std::os::unix::process::parent_id() == pid {
             true => execute(parent),
@@ -185,15 +191,15 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
     serve(spread, (child, job), pass, None)
 }
 
-/// The supervisor of a job, for the job's first process, whose parent it is.
+/// The handle that a job's first process holds to its parent supervisor.
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub(crate) supervisor: ParentSupervisor,
-    /// On which the supervisor gets processes that come home.
+    /// The channel on which the supervisor receives processes that migrate home.
     pub(crate) channel: Arc<OwnedFd>,
 }
 
-/// Supervises a job that has begun, and ends as the job does.
+/// Supervises a started job, then exits with its status.
 fn serve(
     spread: Spread,
     (child, job): (u32, Supervised),
@@ -211,14 +217,15 @@ fn serve(
     }
 }
 
-/// Signal settings that a supervisor has inherited for the job, and changes for itself.
+/// Inherited signal settings that the supervisor preserves for the job but changes for itself.
 struct Inherited {
     mask: masks::Set,
     ignores_children: bool,
 }
 
 impl Inherited {
-    /// Makes the job's first process, which has what was inherited, but not `ours`, and ends with what `first` gives.
+    /// Forks the job's first process. The child keeps the inherited settings, closes `ours`, and exits with
+    /// the result of `first`.
     fn fork(ours: UnixStream, first: impl FnOnce() -> u8) -> Result<(u32, UnixStream, Self), SpreadError> {
         let inherited = Self {
             mask: masks::set_blocked(masks::ALL),
@@ -231,7 +238,7 @@ impl Inherited {
             }
             Ok(Forked::Parent(child)) => {
                 if inherited.ignores_children {
-                    // How its own children end it has to know.
+                    // The supervisor needs its children's exit statuses.
                     let _ = masks::set_disposition(libc::SIGCHLD, masks::Disposition::Default, 0);
                 }
                 Ok((child, ours, inherited))
@@ -252,7 +259,7 @@ impl Inherited {
     }
 }
 
-/// Has nothing of this program's own become a standard descriptor that the job finds closed.
+/// Fills closed standard descriptors with `/dev/null`, so that afield's own files cannot take their numbers.
 fn occupy_standard_descriptors() -> io::Result<()> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC;
     loop {
@@ -260,7 +267,7 @@ fn occupy_standard_descriptors() -> io::Result<()> {
         if null.as_raw_fd() > 2 {
             return Ok(());
         }
-        // It stays until the job's first program is executed.
+        // Leak it: close-on-exec removes it when the job's first program starts.
         let _ = null.into_raw_fd();
     }
 }
@@ -280,7 +287,7 @@ fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, S
     }
 }
 
-/// Whether this process computes on a node, or an ancestor of it runs this program, too.
+/// Returns whether this process is a guest or has an ancestor that also runs afield.
 fn is_afield(runtime: &RuntimeDir) -> bool {
     let own = std::process::id();
     if client::ps(runtime).is_ok_and(|guests| guests.iter().any(|guest| guest.pid == own)) {
@@ -295,7 +302,7 @@ fn is_afield(runtime: &RuntimeDir) -> bool {
     this.is_some() && parents.take_while(|pid| *pid > 1).any(|pid| program(pid) == this)
 }
 
-/// A number that no program has by chance.
+/// Returns a random token that no program will pass by accident.
 pub(crate) fn random() -> Result<u64, SpreadError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

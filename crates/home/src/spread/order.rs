@@ -1,4 +1,5 @@
-//! How a program that was redirected comes to its node: this program is executed in its place, with an [`Order`].
+//! Starts a redirected program on its node. afield is executed in the program's place and receives an
+//! [`Order`].
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -13,29 +14,30 @@ use crate::run::{self, Job};
 use crate::runtime::RuntimeDir;
 use crate::sys::process;
 
-/// The word by which this program knows that it is executed in another one's place. The order, the program's path, and its arguments
-/// with its own name follow.
+/// The command-line word that marks afield as executed in place of another program. It is followed by the
+/// encoded order, the program's path, and its arguments including `argv[0]`.
 pub const WORD: &str = "spread-program";
 
-/// Where a program goes, and how it gets back.
+/// Specifies the node for a redirected program, and how to fall back to home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Order {
-    /// Where.
+    /// The target node.
     pub place: Place,
-    /// The same, as the user says it.
+    /// The target node's user-visible name.
     pub place_name: String,
     /// The supervisor's pid.
     pub supervisor: u32,
-    /// As `run --verbose`.
+    /// The `run --verbose` flag.
     pub verbose: bool,
-    /// The directory where the agent is.
+    /// The agent's runtime directory.
     pub runtime: Vec<u8>,
-    /// The fourth argument by which the supervisor knows the `execve` of a program that comes back.
+    /// The token, passed as fourth argument of `execve`, by which the supervisor recognizes a fallback to
+    /// home.
     pub back: u64,
 }
 
 impl Order {
-    /// As an argument.
+    /// Encodes the order as a command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
         Ok(to_digits(&wire::encode(self)?))
     }
@@ -45,13 +47,13 @@ impl Order {
     }
 }
 
-/// Bytes as an argument can hold them.
+/// Hex-encodes `bytes` for use as a command-line argument.
 pub(super) fn to_digits(bytes: &[u8]) -> CString {
     let digits = |byte: &u8| [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
     CString::new(bytes.iter().flat_map(digits).collect::<Vec<u8>>()).unwrap_or_default()
 }
 
-/// The bytes again.
+/// Decodes a hex string.
 pub(super) fn from_digits(text: &[u8]) -> Option<Vec<u8>> {
     let digit = |digit: &u8| char::from(*digit).to_digit(16);
     let byte = |pair: &[u8]| match pair {
@@ -61,7 +63,8 @@ pub(super) fn from_digits(text: &[u8]) -> Option<Vec<u8>> {
     text.chunks(2).map(byte).collect()
 }
 
-/// Becomes the program that was redirected, on its node; or here, if it cannot be there. Returns only if there is nothing to be done.
+/// Runs the redirected program on its node, falling back to executing it at home. Returns only if both fail
+/// or the arguments are invalid.
 pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
     let mut words = words.into_iter();
     let order = words.next().and_then(|text| Order::decode(&text.into_vec()));
@@ -85,7 +88,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
         may_have_parent: false,
         parent: None,
         runtime: RuntimeDir::at(OsString::from_vec(order.runtime)),
-        // It would be below the supervisor's filter, with all its jobs.
+        // An agent started here would inherit the supervisor's filter, as would all its jobs.
         agent_arguments: None,
     };
     let why = run::attempt(&job);

@@ -1,4 +1,4 @@
-//! Where programs go: the planner of `afield-sched`, with what it has learned from job to job.
+//! Program placement: wraps the `afield-sched` planner and persists its profiles between jobs.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,43 +10,43 @@ use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Site, Ticket,
 
 use crate::messages::{Capacity, Used};
 
-/// A round trip that has not been measured yet.
+/// The round-trip time assumed until one is measured.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 
-/// For so long nothing is sent to a node that did not take a program.
+/// How long to avoid a node after it rejects a program.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// Between two looks at how busy home is.
+/// Interval between samples of home's load.
 const HOME_PAUSE: Duration = Duration::from_millis(250);
 
-/// A node as it was said to be last.
+/// The last reported state of a node.
 #[derive(Debug, Clone, Copy)]
 struct Node {
     id: NodeId,
     load: Option<Load>,
-    /// It did not take a program; it is tried again then.
+    /// When to retry the node after it rejected a program.
     again: Option<Instant>,
 }
 
-/// The planner and its surroundings.
+/// The planner together with its inputs: clock, machine loads and stored profiles.
 #[derive(Debug)]
 pub struct Placing {
     planner: Planner,
     began: Instant,
     nodes: Vec<Node>,
     home: Load,
-    /// CPUs that others want at home, smoothed.
+    /// Smoothed number of CPUs demanded by other work at home.
     others: f64,
-    /// When it is looked at next.
+    /// When to sample home's load next.
     home_next: Instant,
-    /// Where it is kept what programs use.
+    /// The file that stores the programs' resource profiles.
     file: PathBuf,
-    /// How much was known at the beginning.
+    /// The profiles' change counter at startup.
     changes: u64,
 }
 
 impl Placing {
-    /// For nodes with these names; they are used once they are there.
+    /// Creates a planner for the named nodes. A node is used once its state has been reported.
     pub fn new<'a>(names: impl Iterator<Item = &'a str>, file: PathBuf, pins: Pins) -> Self {
         let cpus = Cpus::now();
         let profiles = read(&file).unwrap_or_default();
@@ -75,7 +75,7 @@ impl Placing {
         }
     }
 
-    /// A node is so, or cannot be used.
+    /// Updates a node's capacity. `None` marks the node as unusable.
     pub fn node(&mut self, index: usize, state: Option<Capacity>) {
         let now = self.began.elapsed();
         let Some(node) = self.nodes.get_mut(index) else {
@@ -98,7 +98,7 @@ impl Placing {
         }
     }
 
-    /// Chooses a place: a node's index, or `None` for home.
+    /// Places a program. Returns its ticket and the node's index, or `None` for home.
     pub fn place(&mut self, program: Program) -> (Ticket, Option<usize>) {
         let placement = self.planner.place(program, self.began.elapsed());
         let node = match placement.site {
@@ -108,22 +108,22 @@ impl Placing {
         (placement.ticket, node)
     }
 
-    /// Programs that compute are to do so on nodes, however free home is.
+    /// Makes CPU-bound programs prefer nodes even when home is idle.
     pub fn prefer_nodes(&mut self) {
         self.planner.prefer_nodes();
     }
 
-    /// A program that has run on a node runs at home.
+    /// Starts tracking a program that has migrated home from a node.
     pub fn came_home(&mut self, program: Program) -> Ticket {
         self.planner.came_home(program, self.began.elapsed())
     }
 
-    /// A program runs at home after all.
+    /// Records that a program assigned to a node runs at home instead.
     pub fn stayed(&mut self, ticket: Ticket) {
         self.planner.stayed(ticket);
     }
 
-    /// A program at home executes another one.
+    /// Records that a program at home spawns other programs.
     pub fn executes(&mut self, ticket: Ticket) {
         self.planner.executes(ticket);
     }
@@ -138,7 +138,7 @@ impl Placing {
         self.planner.shares(ticket);
     }
 
-    /// A node did not take a program.
+    /// Records that a node rejected a program, and avoids it for `REFUSED_PAUSE`.
     pub fn refused(&mut self, index: usize) {
         let now = self.began.elapsed();
         if let Some(node) = self.nodes.get_mut(index)
@@ -149,20 +149,21 @@ impl Placing {
         }
     }
 
-    /// Looks from time to time how busy home is with others' work, beside `own` programs of this job.
+    /// Samples home's load from other work, at most once per `HOME_PAUSE`. `own` returns the number of this
+    /// job's programs to exclude.
     pub fn look_at_home(&mut self, own: impl FnOnce() -> usize) {
         let now = Instant::now();
         if now < self.home_next {
             return;
         }
         self.home_next = now + HOME_PAUSE;
-        // "0.20 0.18 0.12 1/80 11206": the fourth one says how many threads want a CPU.
+        // In "0.20 0.18 0.12 1/80 11206", the fourth number counts runnable threads.
         let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let wanting = text
             .split([' ', '/'])
             .nth(3)
             .and_then(|count| count.parse::<f64>().ok());
-        // The supervisor is one of them.
+        // Subtract one for the supervisor itself.
         let others = (wanting.unwrap_or(0.0) - 1.0 - own() as f64).max(0.0);
         let others = Cpus::now().taken_by(others);
         self.others += (others - self.others) * 0.5;
@@ -173,7 +174,7 @@ impl Placing {
         self.planner.heard(Site::Home, home, self.began.elapsed());
     }
 
-    /// Tries nodes again whose time has come.
+    /// Re-enables nodes whose back-off has expired.
     pub fn try_again(&mut self) {
         let (now, time) = (self.began.elapsed(), Instant::now());
         for node in &mut self.nodes {
@@ -186,12 +187,13 @@ impl Placing {
         }
     }
 
-    /// A program has computed for so long where it is, and goes on. At home it may be seen that it `is_ready` to compute.
+    /// Reports a running program's CPU time on its current machine. `is_ready` means that it is runnable,
+    /// which is known only at home.
     pub fn computes(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool) {
         self.planner.used(ticket, cpu, is_ready, self.began.elapsed());
     }
 
-    /// The program that should move, and the node to which it should, or home.
+    /// Returns the program to migrate, if any, and the target node's index (`None` for home).
     pub fn relocate(&mut self) -> Option<(Ticket, Option<usize>)> {
         let relocation = self.planner.relocate(self.began.elapsed())?;
         let node = match relocation.to {
@@ -201,22 +203,22 @@ impl Placing {
         Some((relocation.ticket, node))
     }
 
-    /// What has become of that: what it has cost, if the program has moved.
+    /// Reports the result of a migration: its cost, or `None` if it failed.
     pub fn relocated(&mut self, cost: Option<Duration>) {
         self.planner.relocated(cost, self.began.elapsed());
     }
 
-    /// It waits at this moment, and is not to move for now.
+    /// Cancels the proposed migration because the program is currently blocked.
     pub fn postponed(&mut self) {
         self.planner.postponed();
     }
 
-    /// Nobody follows a program any more.
+    /// Stops tracking a program without learning from it.
     pub fn forget(&mut self, ticket: Ticket) {
         self.planner.forgotten(ticket);
     }
 
-    /// A program at home has ended.
+    /// Records the exit and resource usage of a program at home.
     pub fn ended_at_home(&mut self, ticket: Ticket, cpu: Duration, memory: u64) {
         let run = Use {
             cpu,
@@ -226,12 +228,12 @@ impl Placing {
         self.planner.ended(ticket, &run, self.began.elapsed());
     }
 
-    /// A program on a node has ended, and what it has used there if that is known.
+    /// Records the exit of a program on a node, with its resource usage if known.
     pub fn ended_on_node(&mut self, ticket: Ticket, used: Option<Used>) {
         match used {
             None => self.planner.forgotten(ticket),
             Some(used) => {
-                // Otherwise a busy home would send a build tool away each time, and its whole build with it.
+                // Otherwise a busy home would dispatch a build tool every time, and its whole build with it.
                 if used.executes {
                     self.planner.executes(ticket);
                 }
@@ -245,13 +247,13 @@ impl Placing {
         }
     }
 
-    /// Keeps what has been learned for the next job.
+    /// Saves the profiles for later jobs if they have changed.
     pub fn keep(&self) -> io::Result<()> {
         let mut profiles = self.planner.profiles().clone();
         if profiles.changes() == self.changes {
             return Ok(());
         }
-        // Another job may have ended meanwhile.
+        // Another job may have saved its profiles in the meantime.
         if let Some(others) = read(&self.file) {
             profiles.merge(others);
         }
@@ -264,12 +266,12 @@ impl Placing {
     }
 }
 
-/// What is kept in a file of what programs use, if it is one.
+/// Reads stored profiles. Returns `None` if the file is missing or invalid.
 pub fn read(file: &std::path::Path) -> Option<Profiles> {
     Profiles::decode(&std::fs::read(file).ok()?).ok()
 }
 
-/// What the planner is told of a node on which this job takes so many CPUs.
+/// Converts a node's report into the planner's `Load`, excluding the `taken` CPUs that this job uses.
 fn node_load(state: &Capacity, taken: f64) -> Load {
     let round_trip = state.round_trip.unwrap_or(ROUND_TRIP);
     let Some(said) = state.load else {
@@ -279,7 +281,7 @@ fn node_load(state: &Capacity, taken: f64) -> Load {
         cpus: said.cpus,
         busy: said.taken_by_others() + (said.used - taken).max(0.0),
         memory_free: said.memory_free,
-        // Home's is 1.
+        // Relative to home, whose speed is 1.
         speed: said.speed / state.home_speed,
         part: said.part,
         round_trip,

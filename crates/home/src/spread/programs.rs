@@ -1,6 +1,7 @@
-//! Programs that run, and when they are looked at.
+//! Tracks a job's running programs and schedules the sampling of their resource usage.
 //!
-//! Most end within milliseconds, and then cost little more than a descriptor. Whoever runs for [`LOOK_FIRST`] is looked at from then on, and wakes the supervisor with its end.
+//! A typical program exits within milliseconds and costs little more than a descriptor. A program that runs
+//! for [`LOOK_FIRST`] is sampled from then on, and its exit wakes the supervisor.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -13,48 +14,48 @@ use rustix::event::{Timespec, epoll};
 
 use super::caller::Usage;
 
-/// Programs that are watched. More of them are placed, and nothing is learned of them.
+/// Maximum number of tracked programs. Further programs run at home and are not profiled.
 const PROGRAMS_MAX: usize = 16 << 10;
 
-/// A program is looked at first after so long, and then after twice as long each time.
+/// Delay before a program's first sample. The interval then doubles with each sample.
 const LOOK_FIRST: Duration = Duration::from_millis(25);
 
-/// Longest time between two looks.
+/// Maximum interval between samples of a program.
 const LOOK_LAST: Duration = Duration::from_secs(2);
 
-/// Ends that are taken at once.
+/// Maximum number of exit events collected at once.
 const ENDS: usize = 64;
 
-/// A program that runs.
+/// A running program that the supervisor tracks.
 #[derive(Debug)]
 pub struct Running {
-    /// By which its place is known.
+    /// The program's id in the planner.
     pub ticket: Ticket,
-    /// Where, if not here.
+    /// The index of the program's node, or `None` for home.
     pub node: Option<usize>,
-    /// What the process had computed before.
+    /// CPU time that the process used before executing this program.
     pub before: Duration,
-    /// What the program had used when it was looked at last.
+    /// The program's resource usage at the last sample.
     pub used: Usage,
-    /// It has been looked at.
+    /// Whether the program has been sampled at least once.
     pub is_old: bool,
     started: Instant,
     look: Instant,
-    /// Tells of its end.
+    /// A pidfd that reports the process's exit.
     end: OwnedFd,
 }
 
-/// All of them, by process.
+/// The job's running programs, by pid.
 #[derive(Debug)]
 pub struct Programs {
     running: HashMap<u32, Running>,
     looks: BTreeSet<(Instant, u32)>,
-    /// Watches the ends of those that have not been looked at. Nobody waits on it.
+    /// An epoll instance for the exits of programs not yet sampled. It is only polled, never waited on.
     young: OwnedFd,
 }
 
 impl Programs {
-    /// None yet.
+    /// Creates an empty table.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             running: HashMap::new(),
@@ -63,17 +64,17 @@ impl Programs {
         })
     }
 
-    /// The descriptor that it needs.
+    /// Returns the internal epoll descriptor, which must stay open.
     pub fn descriptor(&self) -> RawFd {
         self.young.as_raw_fd()
     }
 
-    /// Whether one more can be watched.
+    /// Returns whether another program can be tracked.
     pub fn has_room(&self) -> bool {
         self.running.len() < PROGRAMS_MAX
     }
 
-    /// The process begins a program. `end` is its pidfd.
+    /// Starts tracking the program that `process` executes. `end` is the process's pidfd.
     pub fn begin(
         &mut self,
         process: u32,
@@ -100,61 +101,61 @@ impl Programs {
         Ok(())
     }
 
-    /// The one that a process executes.
+    /// Returns the program that `process` is running.
     pub fn get(&self, process: u32) -> Option<&Running> {
         self.running.get(&process)
     }
 
-    /// The same, to be changed.
+    /// Returns a mutable reference to the program that `process` is running.
     pub fn get_mut(&mut self, process: u32) -> Option<&mut Running> {
         self.running.get_mut(&process)
     }
 
-    /// The process that executes one.
+    /// Returns the pid of the program with this ticket.
     pub fn process_of(&self, ticket: Ticket) -> Option<u32> {
         let mut all = self.running.iter();
         all.find(|(_, running)| running.ticket == ticket)
             .map(|(process, _)| *process)
     }
 
-    /// It has ended.
+    /// Stops tracking the program in `process` and returns its record.
     pub fn take(&mut self, process: u32) -> Option<Running> {
         let running = self.running.remove(&process)?;
         self.looks.remove(&(running.look, process));
         Some(running)
     }
 
-    /// How many compute here: of those that have not used a CPU yet, most wait for others.
+    /// Counts the programs at home that have used CPU time. The rest are mostly waiting for other processes.
     pub fn computing_here(&self) -> usize {
         let computes = |running: &&Running| running.node.is_none() && !running.used.cpu.is_zero();
         self.running.values().filter(computes).count()
     }
 
-    /// Processes that have ended before they were looked at.
+    /// Returns the processes that exited before their first sample.
     pub fn ended_young(&self) -> Vec<u32> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; ENDS];
         let now = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        // Others are found the next time.
+        // Any further exits are collected by the next call.
         match epoll::wait(&self.young, &mut events[..], Some(&now)) {
             Ok((ended, _)) => ended.iter().map(|event| event.data.u64() as u32).collect(),
             Err(_) => Vec::new(),
         }
     }
 
-    /// Whether one computes on a node.
+    /// Returns whether any program is running on a node.
     pub fn is_any_away(&self) -> bool {
         self.running.values().any(|running| running.node.is_some())
     }
 
-    /// When one is to be looked at next.
+    /// Returns when the next sample is due.
     pub fn next_look(&self) -> Option<Instant> {
         self.looks.first().map(|(at, _)| *at)
     }
 
-    /// One that is to be looked at now.
+    /// Returns a process whose sample is due, and schedules its next one.
     pub fn due(&mut self, now: Instant) -> Option<u32> {
         let (at, process) = self.looks.first().copied().filter(|(at, _)| *at <= now)?;
         self.looks.remove(&(at, process));
@@ -165,7 +166,8 @@ impl Programs {
         Some(process)
     }
 
-    /// A program has run for a while: its end is an event of `epoll` from now on. False if it was one before.
+    /// Marks a program as long-running by moving its pidfd to `epoll`. Returns `false` if it is already
+    /// marked or unknown.
     pub fn grow_old(&mut self, process: u32, epoll: impl AsFd) -> bool {
         let Some(running) = self.running.get_mut(&process) else {
             return false;
@@ -175,7 +177,7 @@ impl Programs {
         }
         let data = epoll::EventData::new_u64(process.into());
         let _ = epoll::delete(&self.young, &running.end);
-        // Otherwise its end is seen when its process executes something else, or never.
+        // If this fails, the program's end is noticed only if its process calls `execve` again.
         let _ = epoll::add(epoll, &running.end, data, epoll::EventFlags::IN);
         true
     }

@@ -1,27 +1,29 @@
-//! Has a process that has just executed a program execute this one instead, which takes the program to a node.
+//! Makes a process that has just executed a program execute afield instead, which starts the program on a
+//! node.
 //!
-//! The process is stopped at its exec event: its memory is fresh, and what it was given lies on its stack as the kernel puts it there:
-//! the count of arguments, their addresses, those of the environment. More arguments are put in front of them, over the count;
-//! eight bytes of code at the program's entry make the call. If that fails, everything is put back and the program runs here.
+//! The process is stopped at its exec event, so its stack has the kernel's initial layout: `argc`, the
+//! argument pointers, then the environment pointers. Additional arguments are prepended, overwriting `argc`,
+//! and eight bytes of code at the entry point call `execve`. If that fails, everything is restored and the
+//! program runs at home.
 
 use std::ffi::CString;
 use std::io;
 
 use super::sys::{self, Registers};
 
-/// `mov eax, SYS_execve; syscall; int3`.
+/// Machine code for `mov eax, SYS_execve; syscall; int3`.
 const CODE: u64 = u64::from_le_bytes([0xb8, libc::SYS_execve as u8, 0, 0, 0, 0x0f, 0x05, 0xcc]);
 
-/// The code segment of 64-bit programs.
+/// The code segment selector of 64-bit programs.
 const CODE_SEGMENT: u64 = 0x33;
 
-/// Most arguments of a program that is redirected: its environment is found behind them.
+/// Maximum `argc` of a redirected program. The count is used to locate the environment.
 const ARGUMENTS_MAX: u64 = 1 << 20;
 
-/// The stack below a program's arguments that the kernel has made ready.
+/// Stack space below the arguments that the kernel has already mapped.
 const STACK_BYTES: usize = 64 << 10;
 
-/// What has to be put back if the second program cannot be executed.
+/// The state to restore if the injected `execve` fails.
 #[derive(Debug, Clone)]
 pub struct Undo {
     registers: Registers,
@@ -29,8 +31,8 @@ pub struct Undo {
     arguments: u64,
 }
 
-/// Changes a process at its exec event so that it executes `program` when it goes on, with `first` as its first arguments and its
-/// own ones after them. Its `execve` has `pass` as a fourth argument.
+/// Patches a process stopped at its exec event to execute `program` when resumed, with `first` prepended to
+/// its arguments. `pass` is given as the fourth argument of `execve`.
 pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io::Result<Undo> {
     let registers = sys::registers(pid)?;
     if registers.cs != CODE_SEGMENT {
@@ -44,7 +46,7 @@ pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io
     if undo.arguments > ARGUMENTS_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    // Texts, then addresses; the last of these takes the count's place.
+    // Layout: the strings, then their pointers. The last pointer overwrites `argc`.
     let texts: usize = first
         .iter()
         .chain([program])
@@ -85,7 +87,7 @@ pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io
     }
 }
 
-/// Has a stopped process whose second `execve` has failed run the program that it had executed.
+/// Restores a stopped process after the injected `execve` failed, so that it runs its original program.
 pub fn put_back(pid: u32, undo: &Undo) -> io::Result<()> {
     sys::write_memory(pid, undo.registers.rsp, &undo.arguments.to_ne_bytes())?;
     sys::poke(pid, undo.registers.rip, undo.code)?;

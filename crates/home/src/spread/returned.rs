@@ -1,10 +1,13 @@
-//! The supervisor of a job that has come home from its node because it did little there but wait.
+//! The supervisor of a job that migrated home because it spent most of its time on the node waiting for round
+//! trips.
 //!
-//! It treats the job as one that is [spread](super) over that one node: short programs run here, and those that compute go back to the node. The agent sends it each process that comes home
-//! ([`Returning`]), with the listener of the process's filter. The agent may end before the supervisor.
+//! The job is treated as [spread](super) over that one node: short programs run at home, and CPU-bound ones
+//! return to the node. The agent sends the supervisor each process that migrates home ([`Returning`]), with
+//! the listener of its seccomp filter. The supervisor may outlive the agent.
 //!
-//! Usually the agent starts it when it is needed ([`follow`]), and it ends when no process has such a filter any more. Where only ancestors may trace a process, it is the parent of the job's first
-//! process from the beginning ([`supervise`](super::supervise)).
+//! Normally the agent starts the supervisor on demand ([`follow`]), and it exits when no process uses its
+//! filters. Where only ancestors may trace a process, it is instead the parent of the job's first process
+//! from the start ([`supervise`](super::supervise)).
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -27,52 +30,53 @@ use crate::place::Place;
 use crate::runtime::RuntimeDir;
 use crate::sys::{process, signals};
 
-/// The argument that makes this program such a supervisor. An [`Instruction`] follows it, and standard input is the channel from the agent.
+/// The command-line word that runs afield as the supervisor of a job that migrated home. An [`Instruction`]
+/// follows it, and standard input is the channel from the agent.
 pub const WORD: &str = "supervise-returned";
 
-/// What the agent tells it at its start.
+/// The startup parameters that the agent passes to the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Instruction {
-    /// The node to which programs go.
+    /// The node to which programs are dispatched.
     pub place: Place,
-    /// The same, as the user says it.
+    /// The node's user-visible name.
     pub place_name: String,
-    /// The agent's directory.
+    /// The agent's runtime directory.
     pub runtime: Vec<u8>,
-    /// The file with the profiles of programs.
+    /// The file that stores the programs' resource profiles.
     pub profiles: Vec<u8>,
-    /// Names of programs that stay here, and of those that go.
+    /// Names of the programs pinned to home, and of those pinned to nodes.
     pub pins: (Vec<String>, Vec<String>),
-    /// The argument that lets a call pass the processes' filters.
+    /// The token that lets an `execve` bypass the job's seccomp filters.
     pub pass: u64,
 }
 
 impl Instruction {
-    /// As an argument.
+    /// Encodes the parameters as a command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
         Ok(to_digits(&wire::encode(self)?))
     }
 }
 
-/// A supervisor that is the parent of the job's first process, as the agent has to know it.
+/// Identifies to the agent a supervisor that is the parent of the job's first process.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ParentSupervisor {
-    /// Its pid.
+    /// The supervisor's pid.
     pub pid: u32,
-    /// The argument that lets a call pass the processes' filters.
+    /// The token that lets an `execve` bypass the job's seccomp filters.
     pub pass: u64,
 }
 
-/// A process has come home, and does not run yet. The listener of its filter comes along.
+/// Announces a process that has migrated home but not yet resumed. Its seccomp listener is attached.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Returned {
-    /// Which.
+    /// The migrated process's pid.
     pub pid: u32,
-    /// Its arguments, joined by spaces.
+    /// The process's arguments, joined by spaces.
     pub command: String,
 }
 
-/// The channel on which the agent sends processes that come home.
+/// The channel on which the agent announces processes that migrate home.
 #[derive(Debug)]
 pub struct Returning {
     socket: OwnedFd,
@@ -80,7 +84,7 @@ pub struct Returning {
 }
 
 impl Returning {
-    /// The agent has the other end of this socket.
+    /// Wraps a socket whose other end belongs to the agent.
     pub fn new(socket: OwnedFd) -> Self {
         Self {
             socket,
@@ -88,18 +92,19 @@ impl Returning {
         }
     }
 
-    /// Lets the job's first process begin, which reads from the other end before it sends that to the agent.
+    /// Releases the job's first process, which waits for a byte on the other end before passing that end to
+    /// the agent.
     pub fn let_begin(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())
     }
 
-    /// To wait on.
+    /// Returns the socket, for polling.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// The next process, if one has come.
+    /// Returns the next announced process and its seccomp listener, without blocking.
     fn next(&mut self) -> Result<Option<(Returned, OwnedFd)>, ChannelError> {
         loop {
             if let Some(frame) = self.incoming.next_frame()? {
@@ -118,7 +123,7 @@ impl Returning {
     }
 }
 
-/// Becomes the supervisor. Returns only if that fails.
+/// Runs this process as the supervisor of a job that migrated home. Returns only on failure.
 pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
     process::frugal_memory();
     let word = words.into_iter().next().unwrap_or_default().into_vec();
@@ -128,7 +133,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
         return Err(format!("`{WORD}` is for the agent"));
     };
     let failed = |error: std::io::Error| format!("supervisor: {error}");
-    // The supervisor has another standard input.
+    // Duplicate the channel, because the supervisor replaces its standard input.
     let socket = rustix::io::fcntl_dupfd_cloexec(input, 3).map_err(|errno| failed(errno.into()))?;
     let _ = std::fs::write("/proc/self/comm", "afield-returned");
     let (stay, go) = instruction.pins;
@@ -139,7 +144,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
         runtime: RuntimeDir::at(OsString::from_vec(instruction.runtime)),
         pins: Pins { stay, go },
         profiles: PathBuf::from(OsString::from_vec(instruction.profiles)),
-        // Who has stopped the agent wants none.
+        // Do not restart an agent that the user has stopped.
         agent_arguments: Vec::new(),
     };
     signals::set_blocked(signals::ALL);
@@ -152,7 +157,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
 }
 
 impl Supervisor {
-    /// Takes the processes that have come home.
+    /// Starts supervising the processes that have migrated home.
     pub(super) fn take_returned(&mut self) {
         while let Some(returning) = &mut self.returning {
             match returning.next() {
@@ -163,13 +168,13 @@ impl Supervisor {
                     self.connect_first();
                 }
                 Ok(None) => break,
-                // There will be no more.
+                // The channel is closed, so no more processes will arrive.
                 Err(_) => self.returning = None,
             }
         }
     }
 
-    /// A process that has come home runs on here, and may go again if it computes.
+    /// Tracks a process that has migrated home, so that it can move back if it becomes CPU-bound.
     fn follow_returned(&mut self, returned: &Returned) {
         let process = returned.pid;
         let end = Pid::from_raw(process as i32).map(|pid| pidfd_open(pid, PidfdFlags::empty()));

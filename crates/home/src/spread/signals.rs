@@ -1,7 +1,8 @@
-//! Signals of the supervisor, which is what others take for the job.
+//! Signal handling for the supervisor, which other processes regard as the job.
 //!
-//! Those for its whole process group, as a terminal's keys make them, the job has got itself. Others are passed on to its first process. Which is
-//! which the kernel does not say; so a *witness*, another process of the group, is asked whether it has got the signal, too.
+//! Signals sent to the whole process group, such as those from terminal keys, already reach the job. All
+//! others are forwarded to its first process. The kernel does not distinguish the two, so the supervisor asks
+//! a *witness*, a helper process in the same group, whether it also received the signal.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -13,32 +14,34 @@ use afield_abi::siginfo::INFO_BYTES;
 use crate::sys::process::{self, Forked};
 use crate::sys::signals::{self, Set};
 
-/// Longest wait for the witness, which may be stopped.
+/// Timeout for a reply from the witness process, which may be stopped.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// The supervisor's signals, all of which it has blocked.
+/// Receives and classifies the supervisor's signals, all of which are blocked.
 #[derive(Debug)]
 pub struct Signals {
     descriptor: OwnedFd,
     witness: u32,
     question: UnixStream,
-    /// The last question's number, which its answer repeats: one that comes too late must not be taken for the next.
+    /// Sequence number of the last query to the witness process. Replies echo it, so that a late reply is not
+    /// mistaken for the next.
     number: u8,
 }
 
-/// What has come.
+/// The classification of a signal that the supervisor received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// Something has become of a child.
+    /// A child changed state (`SIGCHLD`).
     Child,
-    /// The job's first process is to get this one.
+    /// The signal must be forwarded to the job's first process.
     ForJob(i32),
-    /// The job has it.
+    /// The signal went to the process group, so the job already has it.
     Known,
 }
 
 impl Signals {
-    /// Starts to take them. The caller has one thread, and all signals blocked.
+    /// Creates the `signalfd` and forks the witness process. The caller must be single-threaded and have all
+    /// signals blocked.
     pub fn take() -> io::Result<Self> {
         let (question, answer) = UnixStream::pair()?;
         question.set_read_timeout(Some(ANSWER_TIME_MAX))?;
@@ -57,29 +60,29 @@ impl Signals {
                     question,
                     number: 0,
                 };
-                // When it answers it has closed what the job has open.
+                // The first reply proves that the witness has closed the job's descriptors.
                 let _ = taken.seen();
                 Ok(taken)
             }
         }
     }
 
-    /// To wait on.
+    /// Returns the `signalfd`, for polling.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.descriptor.as_fd()
     }
 
-    /// The descriptors that it needs.
+    /// Returns the internal descriptors, which must stay open.
     pub fn descriptors(&self) -> [RawFd; 2] {
         [self.descriptor.as_raw_fd(), self.question.as_raw_fd()]
     }
 
-    /// The process that is asked.
+    /// Returns the pid of the helper process that detects group-directed signals.
     pub fn witness(&self) -> u32 {
         self.witness
     }
 
-    /// The next one, if there is one.
+    /// Dequeues and classifies the next pending signal, if any.
     pub fn next(&mut self) -> Option<Signal> {
         let mut info = [0u8; INFO_BYTES];
         match rustix::io::read(&self.descriptor, &mut info) {
@@ -90,7 +93,8 @@ impl Signals {
         if signal == libc::SIGCHLD {
             return Some(Signal::Child);
         }
-        // Whoever sends to a group holds a lock until all have it; this call takes it, and changes nothing.
+        // The kernel holds a lock until a group signal has reached every member. This no-op call waits for
+        // that lock.
         let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
         match self.seen() {
             Ok(seen) if seen & signals::only(signal) == 0 => Some(Signal::ForJob(signal)),
@@ -98,7 +102,7 @@ impl Signals {
         }
     }
 
-    /// What the witness has got since its last answer in time.
+    /// Returns the signals that the witness process has received since its last timely reply.
     fn seen(&mut self) -> io::Result<Set> {
         self.number = self.number.wrapping_add(1);
         self.question.write_all(&[self.number])?;
@@ -114,7 +118,7 @@ impl Signals {
         }
     }
 
-    /// Ends the witness.
+    /// Kills and reaps the witness process.
     pub fn leave(self) {
         process::kill_and_reap(self.witness);
     }

@@ -1,6 +1,7 @@
-//! The supervisor's loop: it hears of each program that is about to be executed, chooses its place, and ends as the job does.
+//! The supervisor's main loop: intercepts each `execve`, places the program, and exits with the job's status.
 //!
-//! The caller waits meanwhile, and most programs are short: so what can wait is left until one has run for a while ([`programs`](super::programs)).
+//! The caller is blocked during placement and most programs are short, so non-essential work is deferred
+//! until a program has run for a while ([`programs`](super::programs)).
 
 use std::collections::HashMap;
 use std::ffi::{CString, OsStr};
@@ -33,24 +34,24 @@ use crate::messages::{ToSupervisor, Used};
 use crate::starts;
 use crate::sys::process;
 
-/// Events taken at once.
+/// Maximum number of epoll events handled at once.
 const EVENTS: usize = 64;
 
-/// Programs on nodes whose use has been told, and whose end has not been seen.
+/// Maximum number of buffered usage reports for remote programs whose exit has not been seen yet.
 const USED_MAX: usize = 16 << 10;
 
-/// Longest time that a process is traced whose `execve` has not come to its end.
+/// Maximum time to keep tracing a process whose `execve` has not completed.
 const EXECUTE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Between two attempts to reach an agent.
+/// Interval between attempts to connect to the agent.
 const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
-// What an event is of; processes' are their pids.
+// Epoll tokens. Process exits use the pid as their token.
 const SIGNALS: u64 = 1 << 32;
 const AGENT: u64 = 2 << 32;
-/// The agent's word on a program that is being moved.
+/// Epoll token for the agent's messages about a migration.
 pub(super) const MOVE: u64 = 3 << 32;
-/// A process has come home.
+/// Epoll token for announcements of processes that migrated home.
 const RETURNED: u64 = 4 << 32;
 /// The keeper of an earlier job has answered.
 const LOAN: u64 = 5 << 32;
@@ -58,15 +59,16 @@ const LOAN: u64 = 5 << 32;
 /// The processes whose programs a supervisor places.
 #[derive(Debug)]
 pub enum Supervised {
-    /// Its child, whose filter has this listener, and the child's descendants.
+    /// The supervisor's child and its descendants, with the listener of their seccomp filter.
     Child(u32, OwnedFd),
-    /// Processes that come home.
+    /// Processes that migrate home from a node.
     Returned(Returning),
-    /// The same; the supervisor's child is the first process of their job, which begins on a node.
+    /// Processes that migrate home, from a job whose first process is the supervisor's child and starts on a
+    /// node.
     Guest(u32, Returning),
 }
 
-/// The listener of a filter.
+/// The listener of a seccomp filter.
 #[derive(Debug)]
 struct Listener {
     file: OwnedFd,
@@ -75,7 +77,7 @@ struct Listener {
 }
 
 impl Listener {
-    /// The supervisor has no more use for it.
+    /// Closes the listener, killing its standby process if the filter is unused.
     fn leave(self) {
         if let Some(keeper) = self.keeper {
             keeper.leave(self.file.as_fd());
@@ -83,16 +85,16 @@ impl Listener {
     }
 }
 
-/// How far a process is on its way to a node.
+/// The stage of a traced process that is being sent to a node.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// It executes its program here, for which it has given this path.
+    /// The process is executing its original program at home, using this path.
     Executes(Vec<u8>),
-    /// It is to be traced no more.
+    /// The process is to be detached.
     Leaves,
-    /// It executes this program.
+    /// The process is executing afield through the injected `execve`.
     Follows(Box<Undo>),
-    /// It is to permit the agent to trace it, which then moves it.
+    /// The process is to grant the agent tracing permission for a migration.
     Allows,
 }
 
@@ -103,28 +105,28 @@ pub(super) struct Traced {
     pub(super) since: Instant,
 }
 
-/// A node, as programs are sent there.
+/// The supervisor's dispatch state for one node.
 #[derive(Debug)]
 struct Node {
     name: String,
     order: CString,
-    /// It has been said that it cannot be used.
+    /// Whether the user has been warned that the node is unusable.
     trouble: bool,
-    /// Programs that have gone there.
+    /// Number of programs dispatched to the node.
     programs: u64,
 }
 
-/// All that a supervisor knows.
+/// The state of the process that places a job's programs on nodes.
 #[derive(Debug)]
 pub struct Supervisor {
     pub(super) spread: Spread,
-    /// The job's first process, if that is a child.
+    /// The job's first process, if it is the supervisor's child.
     pub(super) child: Option<u32>,
-    /// Programs that the child itself executes stay here.
+    /// Whether programs executed directly by `child` must start at home.
     child_stays: bool,
-    /// Set as long as processes may come home.
+    /// The channel for processes that migrate home, while more may arrive.
     pub(super) returning: Option<Returning>,
-    /// The listeners of all filters that processes still have.
+    /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
     loans: Vec<Loan>,
     accounting: Accounting,
@@ -135,26 +137,27 @@ pub struct Supervisor {
     signals: Signals,
     pub(super) agent: Option<Connection>,
     agent_next: Option<Instant>,
-    /// This program's file, as long as the supervisor lives.
+    /// A `/proc` path of the afield binary, valid while the supervisor lives.
     program: CString,
     surroundings: Surroundings,
     nodes: Vec<Node>,
     pub(super) placing: Placing,
-    /// What programs have used on nodes whose end has not been seen yet.
+    /// Usage reports of remote programs whose exit has not been seen yet, by pid.
     used: HashMap<u32, Used>,
     pub(super) running: Programs,
     pub(super) balance: Balance,
     pub(super) traced: HashMap<u32, Traced>,
-    /// Programs that have been executed.
+    /// Number of programs that the job has executed.
     programs: u64,
-    /// The user knows that there is no agent.
+    /// Whether the user has been warned that the agent is unavailable.
     told_of_agent: bool,
-    /// The user knows that a program cannot change who he is.
+    /// Whether the user has been warned that setuid and setgid programs do not work.
     told_of_privilege: bool,
 }
 
 impl Supervisor {
-    /// For a job. Without an `agent` it connects to one when it needs it. The caller has one thread and all signals blocked.
+    /// Creates the supervisor of a job. If `agent` is `None`, it connects on demand. The caller must be
+    /// single-threaded and have all signals blocked.
     pub fn new(
         spread: Spread,
         job: Supervised,
@@ -162,7 +165,7 @@ impl Supervisor {
         agent: Option<Result<Connection, String>>,
     ) -> io::Result<Self> {
         let signals = Signals::take()?;
-        // Below a command that is on a node nothing could be spread.
+        // If the top-level command ran on a node, none of its programs could be distributed.
         let child_stays = matches!(job, Supervised::Child(..));
         let (child, listener, returning) = match job {
             Supervised::Child(child, listener) => (Some(child), Some(listener), None),
@@ -232,7 +235,7 @@ impl Supervisor {
         if let Some(returning) = &supervisor.returning {
             supervisor.wait_for(returning.as_fd(), RETURNED)?;
         }
-        // The user has named the node.
+        // In these cases the user asked for the node explicitly.
         if supervisor.returning.is_some() || supervisor.spread.begun_here.is_some() {
             supervisor.placing.prefer_nodes();
         }
@@ -247,9 +250,9 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Hears of each program that is about to be executed below one more filter.
+    /// Adds a seccomp listener, to intercept each `execve` under its filter.
     pub(super) fn listen_to(&mut self, file: OwnedFd) {
-        // Without a keeper only those processes suffer that go on after the supervisor.
+        // Failure affects only processes that outlive the supervisor.
         let keeper = Keeper::start(
             file.as_fd(),
             self.shares_servers().then_some(&self.spread.runtime),
@@ -280,7 +283,8 @@ impl Supervisor {
         Ok(epoll::add(&self.epoll, file, data, epoll::EventFlags::IN)?)
     }
 
-    /// Closes what the job has inherited, so that others see its end when it closes it. Standard error is for messages.
+    /// Closes the supervisor's copies of the job's descriptors, so that peers see end of file when the job
+    /// closes them. Standard error stays open for messages.
     fn let_go_of_descriptors(&self) {
         let null = rustix::fs::open("/dev/null", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty());
         if let Ok(null) = null {
@@ -304,7 +308,8 @@ impl Supervisor {
         process::close_all_but(&keep);
     }
 
-    /// Serves until the job's first process has ended, or as long as somebody needs it; that one's wait status.
+    /// Runs until the job's first process exits and returns its wait status. Without a child, runs until no
+    /// process needs the supervisor and returns 0.
     pub fn serve(mut self) -> io::Result<i32> {
         let status = loop {
             if let Some(status) = self.turn()? {
@@ -314,18 +319,18 @@ impl Supervisor {
                 break 0;
             }
         };
-        // Those on their way execute this program by the supervisor's pid.
+        // Redirections in progress execute afield through the supervisor's `/proc` entry, so wait for them.
         let deadline = Instant::now() + EXECUTE_TIME_MAX;
         while !self.traced.is_empty() && Instant::now() < deadline {
             self.turn()?;
         }
-        // The job's end may be seen before that of its last programs, which are worth learning from, too.
+        // The job's exit may be seen before those of its last programs, which should be profiled too.
         let _ = self.take_events();
         self.finish_young();
         if self.spread.verbose {
             self.sum_up();
         }
-        // What is not kept is learned again.
+        // If saving fails, the profiles are simply learned again.
         let _ = self.placing.keep();
         self.signals.leave();
         self.listeners.into_iter().for_each(Listener::leave);
@@ -349,7 +354,7 @@ impl Supervisor {
         ));
     }
 
-    /// One wait, and what came of it: the job's status if it has ended.
+    /// Polls once and handles the events. Returns the job's wait status if it has exited.
     fn turn(&mut self) -> io::Result<Option<i32>> {
         let now = Instant::now();
         let next = self.running.next_look();
@@ -369,7 +374,8 @@ impl Supervisor {
                     tv_nsec: left.subsec_nanos().into(),
                 }
             });
-        // `epoll` wakes on another CPU than the caller's if that sleeps, which takes longer than all that is done here.
+        // Poll the listeners directly: `epoll` would wake us on an idle CPU rather than the caller's, which
+        // takes longer than all the work here.
         let listeners = self.listeners.iter().map(|one| &one.file);
         let polls = std::iter::once(&self.epoll).chain(listeners);
         let mut polls: Vec<PollFd<'_>> = polls.map(|file| PollFd::new(file, PollFlags::IN)).collect();
@@ -379,7 +385,7 @@ impl Supervisor {
             Err(errno) => return Err(errno.into()),
         }
         let heard: Vec<PollFlags> = polls.iter().map(PollFd::revents).collect();
-        // From the last one on: `swap_remove` only moves listeners that were handled already.
+        // Iterate backwards, so that `swap_remove` moves only listeners that were already handled.
         for (index, calls) in heard.iter().skip(1).enumerate().rev() {
             if calls.contains(PollFlags::IN) {
                 self.hear(index)?;
@@ -395,7 +401,8 @@ impl Supervisor {
         Ok(ended)
     }
 
-    /// Takes what has happened but for programs that are about to be executed: the job's status if it has ended.
+    /// Handles all pending events other than seccomp notifications. Returns the job's wait status if it has
+    /// exited.
     fn take_events(&mut self) -> io::Result<Option<i32>> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {
@@ -417,11 +424,11 @@ impl Supervisor {
         Ok(ended)
     }
 
-    /// A program is about to be executed below a filter.
+    /// Handles one `execve` notification from a seccomp listener.
     fn hear(&mut self, listener: usize) -> io::Result<()> {
         let call = match sys::receive(self.listeners[listener].file.as_fd()) {
             Ok(call) => call,
-            // Nobody waits any more.
+            // The caller is no longer waiting.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINTR)) => return Ok(()),
             Err(error) => return Err(error),
         };
@@ -448,7 +455,7 @@ impl Supervisor {
         let Some((path, program, file)) = caller::program(call) else {
             return;
         };
-        // A process that is being moved becomes its program's deputy.
+        // Ignore afield itself: a migrating process executes it to become a deputy.
         if self.surroundings.is_own_program(&file) {
             return;
         }
@@ -466,7 +473,7 @@ impl Supervisor {
         let (process, end) = match process.map(|pid| pidfd_open(pid, PidfdFlags::empty())) {
             Some(Ok(end)) => (call.thread, end),
             _ => {
-                // A thread other than its process's first one.
+                // The caller is not its process's main thread.
                 let Some(process) = caller::process_of(call.thread) else {
                     return;
                 };
@@ -498,7 +505,7 @@ impl Supervisor {
         }
     }
 
-    /// Chooses a place, and has the process go there.
+    /// Places a program and, if a node is chosen, starts tracing the thread in order to redirect it.
     fn place(
         &mut self,
         (path, program): (Vec<u8>, Program),
@@ -520,13 +527,13 @@ impl Supervisor {
             self.placing.stayed(ticket);
         }
         let Some(node) = node.filter(|_| !stays) else {
-            // What it was to execute before it could not.
+            // The thread may still be traced from an earlier `execve` that failed.
             if let Some(traced) = self.traced.get_mut(&thread) {
                 traced.step = Step::Leaves;
             }
             return (ticket, None);
         };
-        // One that somebody traces stays.
+        // A process that already has another tracer stays at home.
         if self.surroundings.has(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok())
         {
             let traced = Traced {
@@ -541,7 +548,7 @@ impl Supervisor {
         (ticket, None)
     }
 
-    /// A program could not be had on its node, and runs here.
+    /// Handles a program that failed to start on its node and falls back to home.
     fn came_back(&mut self, process: u32, call: &Notification) {
         let why = caller::text(call.thread, call.arguments[4]).unwrap_or_default();
         let Some(running) = self.running.get_mut(process) else {
@@ -554,7 +561,7 @@ impl Supervisor {
         }
     }
 
-    /// Says once that a node cannot be used.
+    /// Warns the user once that a node is unusable.
     fn trouble(&mut self, node: usize, why: &str) {
         if let Some(node) = self.nodes.get_mut(node)
             && !std::mem::replace(&mut node.trouble, true)
@@ -571,20 +578,21 @@ impl Supervisor {
         let _ = rustix::io::write(rustix::stdio::stderr(), format!("afield: {text}\n").as_bytes());
     }
 
-    /// Programs that ended before the first look at them cause no event.
+    /// Collects programs that exited before their first sample, since they do not wake the supervisor.
     fn finish_young(&mut self) {
         for ended in self.running.ended_young() {
             self.finish(ended);
         }
     }
 
-    /// A program has ended, or executes another one. Gives the CPU time that its process has had.
+    /// Records the end of a program, by exit or `execve`. Returns the process's total CPU time if it ran at
+    /// home, otherwise zero.
     fn finish(&mut self, process: u32) -> Duration {
         let Some(running) = self.running.take(process) else {
             return Duration::ZERO;
         };
         if running.node.is_none() {
-            // Of a short one it is not worth reading.
+            // Reading `/proc` is not worthwhile for a short program.
             let now = running.is_old.then(|| caller::state(process)).flatten();
             let used = now.map_or(running.used, |(_, used)| used.since(running.before));
             let cpu = used.cpu.max(running.used.cpu);
@@ -592,14 +600,14 @@ impl Supervisor {
                 .ended_at_home(running.ticket, cpu, used.memory.max(running.used.memory));
             return running.before + cpu;
         }
-        // The agent has said it before the process could end.
+        // The agent sent the usage report before the process could exit.
         self.hear_agent();
         let used = self.used.remove(&process);
         self.placing.ended_on_node(running.ticket, used);
         Duration::ZERO
     }
 
-    /// Looks at programs that have run for a while, and at what takes too long.
+    /// Performs periodic work: samples long-running programs, handles timeouts and balances load.
     fn look(&mut self) {
         let now = Instant::now();
         while let Some(process) = self.running.due(now) {
@@ -637,21 +645,22 @@ impl Supervisor {
         }
     }
 
-    /// The first program of a job that has begun here has computed for so long. If that is more than such a job loses on its node by waiting, the next one begins there again.
+    /// Checks the CPU time of the first process of a job that started at home instead of on its node. If it
+    /// exceeds the time the job lost on the node, the next run starts there again.
     pub(super) fn first_computes(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut BegunHere| cpu >= begun.lost;
         if Some(process) == self.child
             && let Some(begun) = self.spread.begun_here.take_if(is_much)
             && let Some((_, node)) = self.spread.nodes.first()
         {
-            // It is tried again the next time.
+            // On failure, the next run retries.
             let _ = starts::change(&self.spread.profiles, |starts| {
                 starts.forget(&begun.program, node)
             });
         }
     }
 
-    /// Takes signals: the job's status if it has ended.
+    /// Handles pending signals. Returns the job's wait status if it has exited.
     fn take_signals(&mut self) -> Option<i32> {
         let mut ended = None;
         while let Some(signal) = self.signals.next() {
@@ -672,7 +681,8 @@ impl Supervisor {
         ended
     }
 
-    /// A child or a traced thread has stopped or ended: the job's status if it is that.
+    /// Handles a state change of a child or tracee. Returns the wait status if the job's first process has
+    /// exited.
     fn waited(&mut self, Waited { pid, status }: Waited) -> Option<i32> {
         if libc::WIFSTOPPED(status) {
             if status >> 16 == libc::PTRACE_EVENT_EXEC
@@ -704,10 +714,11 @@ impl Supervisor {
         (Some(pid) == self.child).then_some(status)
     }
 
-    /// The job's first process was stopped: whoever has started the job waits for the supervisor.
+    /// Stops the supervisor along with the job's first process, because the job's parent waits on the
+    /// supervisor.
     fn stop(&mut self, child: u32, signal: i32) {
         process::stop(signal, false);
-        // Whoever continues the supervisor alone means the job.
+        // A `SIGCONT` sent only to the supervisor is meant for the job.
         let _ = process::kill(self.signals.witness(), libc::SIGCONT);
         let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
         if caller::is_stopped(child) {
@@ -715,7 +726,7 @@ impl Supervisor {
         }
     }
 
-    /// A traced process has stopped.
+    /// Handles a ptrace stop.
     fn stopped(&mut self, pid: u32, status: i32) {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return;
@@ -755,24 +766,25 @@ impl Supervisor {
                 self.stays(pid);
                 outcome
             }
-            // That stop has cancelled the interruption.
+            // This signal stop cancelled the pending `PTRACE_INTERRUPT`.
             (0, Step::Allows) => sys::interrupt(pid).and_then(|()| sys::resume(pid, signal)),
             (0, _) => sys::resume(pid, signal),
             _ => sys::resume(pid, 0),
         };
         if outcome.is_err() {
-            // It was killed; what is left is its end.
+            // The tracee was killed, and its exit will be reported next.
             let _ = sys::detach(pid, 0);
         }
     }
 
-    /// A process has executed its program, and is to execute this one.
+    /// Makes a process stopped at its exec event execute afield instead.
     fn redirect(&mut self, pid: u32, given: &[u8]) -> io::Result<()> {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return Ok(());
         };
         let order = self.nodes.get(traced.node).map(|node| node.order.clone());
-        // By the name that the process has given, from which it has its own: `python3` is a link. A script's program has only one.
+        // Prefer the path that the process passed, since it determines the command name (`python3` is a
+        // symlink). For a script, only `exe` names the interpreter.
         let link = |name| std::fs::read_link(format!("/proc/{pid}/{name}")).ok();
         let given = link("cwd").map(|directory| directory.join(OsStr::from_bytes(given)));
         let path = [given, link("exe")]
@@ -797,7 +809,7 @@ impl Supervisor {
         sys::detach(pid, 0)
     }
 
-    /// A program runs here that was to go, or has gone.
+    /// Records that a program assigned to a node now runs at home.
     fn stays(&mut self, process: u32) {
         if let Some(running) = self.running.get_mut(process)
             && running.node.take().is_some()
@@ -806,14 +818,14 @@ impl Supervisor {
         }
     }
 
-    /// Connects to the agent, if it has not tried to yet.
+    /// Connects to the agent unless that has already been attempted.
     pub(super) fn connect_first(&mut self) {
         if self.agent.is_none() && self.agent_next.is_none() {
             self.connected(Connection::open(&self.spread));
         }
     }
 
-    /// There is a connection to an agent, or not.
+    /// Handles the result of an attempt to connect to the agent.
     fn connected(&mut self, agent: Result<Connection, String>) {
         self.agent_next = None;
         match agent {
@@ -821,7 +833,7 @@ impl Supervisor {
                 Ok(()) => {
                     self.agent = Some(agent);
                     self.told_of_agent = false;
-                    // Some of it may have come with the greeting.
+                    // Messages may already have been buffered along with the greeting.
                     self.hear_agent();
                 }
                 Err(error) => self.without_agent(&error.to_string()),
@@ -841,7 +853,7 @@ impl Supervisor {
         }
     }
 
-    /// The agent says what has become of nodes.
+    /// Handles the agent's pending updates on nodes and remote programs.
     fn hear_agent(&mut self) {
         while let Some(agent) = &mut self.agent {
             match agent.next() {
@@ -890,7 +902,7 @@ impl Supervisor {
     }
 }
 
-/// Whether a path leads to the program that a process executes.
+/// Returns whether `path` refers to the executable of process `pid`.
 fn is_file_of(path: &std::path::Path, pid: u32) -> bool {
     let executed = rustix::fs::stat(format!("/proc/{pid}/exe"));
     let found = rustix::fs::stat(path);

@@ -1,4 +1,4 @@
-//! What the supervisor asks of the kernel: the filter and its listener, `ptrace`, and other processes' memory.
+//! System call wrappers for the supervisor: seccomp, `ptrace`, and access to other processes' memory.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -11,24 +11,24 @@ use afield_abi::filter::SockFilter;
 const IOCTL_RECEIVE: libc::c_ulong = 0xc050_2100;
 const IOCTL_SEND: libc::c_ulong = 0xc018_2101;
 const IOCTL_SET_FLAGS: libc::c_ulong = 0x4008_2104;
-/// The supervisor is woken on the caller's CPU (Linux 6.6).
+/// Listener flag that wakes the supervisor on the caller's CPU (Linux 6.6).
 const SYNC_WAKE_UP: u64 = 1;
 const WAIT_KILLABLE_RECV: libc::c_ulong = 1 << 5;
 
-/// A call that is about to be made below the filter (`struct seccomp_notif`).
+/// A system call intercepted by the seccomp filter (`struct seccomp_notif`).
 #[derive(Debug, Default, Clone, Copy)]
 #[repr(C)]
 pub struct Notification {
-    /// Names it in the answer.
+    /// The notification id, echoed in the response.
     pub id: u64,
-    /// The thread that makes it.
+    /// The id of the calling thread.
     pub thread: u32,
     flags: u32,
-    /// Its system call.
+    /// The system call number.
     pub call: i32,
     architecture: u32,
     instruction: u64,
-    /// Its arguments.
+    /// The system call arguments.
     pub arguments: [u64; 6],
 }
 
@@ -83,7 +83,8 @@ fn filter(pass: u64) -> [SockFilter; 19] {
     ]
 }
 
-/// The filter as another process can install it that has these bytes at `address`: a `struct sock_fprog`, and the instructions behind it.
+/// Serializes the seccomp filter for installation by another process: a `struct sock_fprog` followed by the
+/// instructions, to be placed at `address`.
 pub fn filter_bytes(pass: u64, address: u64) -> Vec<u8> {
     let filter = filter(pass);
     let mut bytes = (filter.len() as u64).to_ne_bytes().to_vec();
@@ -96,11 +97,11 @@ pub fn filter_bytes(pass: u64, address: u64) -> Vec<u8> {
     bytes
 }
 
-/// How the filter is installed.
+/// The `seccomp` flags with which the filter is installed.
 pub const FILTER_FLAGS: u64 = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | WAIT_KILLABLE_RECV;
 
-/// Installs the filter on this process and returns its listener. An ordinary user's process cannot gain privileges from then on
-/// (`no_new_privs`).
+/// Installs the seccomp filter in this process and returns its listener. For an unprivileged process this
+/// also sets `no_new_privs`.
 pub fn install_filter(pass: u64) -> io::Result<OwnedFd> {
     let filter = filter(pass);
     let program = libc::sock_fprog {
@@ -120,31 +121,31 @@ pub fn install_filter(pass: u64) -> io::Result<OwnedFd> {
     };
     let listener = match install() {
         Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
-            // SAFETY: integers only.
+            // SAFETY: the call takes only integer arguments.
             check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) }.into())?;
             install()?
         }
         other => other?,
     };
-    // SAFETY: the kernel has just made it for us.
+    // SAFETY: the kernel just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(listener as i32) })
 }
 
-/// Has the kernel wake the supervisor where the caller runs, if it can.
+/// Asks the kernel to wake the supervisor on the calling thread's CPU, where supported.
 pub fn wake_near_caller(listener: BorrowedFd<'_>) {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SET_FLAGS, SYNC_WAKE_UP) };
 }
 
-/// The next notification. `NotFound`: its caller has died.
+/// Receives the next seccomp notification. Fails with `NotFound` if the calling thread has died.
 pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Notification> {
     let mut notification = Notification::default();
-    // SAFETY: a structure of the kernel's size, zeroed as it demands.
+    // SAFETY: `notification` has the kernel's layout and is zeroed, as required.
     check(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_RECEIVE, &raw mut notification) }.into())?;
     Ok(notification)
 }
 
-/// Lets the caller make its call.
+/// Lets the intercepted system call `id` continue.
 pub fn let_go(listener: BorrowedFd<'_>, id: u64) {
     let response = Response {
         id,
@@ -152,12 +153,12 @@ pub fn let_go(listener: BorrowedFd<'_>, id: u64) {
         error: 0,
         flags: libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
     };
-    // If it has died meanwhile there is nobody to let go.
-    // SAFETY: a structure of the kernel's size, alive during the call.
+    // Errors are ignored because the caller may have died.
+    // SAFETY: `response` has the kernel's layout and outlives the call.
     unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SEND, &raw const response) };
 }
 
-/// Reads another process's memory: as many bytes as there are.
+/// Reads another process's memory and returns the number of bytes read, which may be short.
 pub fn read_memory(thread: u32, address: u64, bytes: &mut [u8]) -> io::Result<usize> {
     let local = libc::iovec {
         iov_base: bytes.as_mut_ptr().cast(),
@@ -167,12 +168,12 @@ pub fn read_memory(thread: u32, address: u64, bytes: &mut [u8]) -> io::Result<us
         iov_base: address as *mut libc::c_void,
         iov_len: bytes.len(),
     };
-    // SAFETY: the local part is the slice; the remote one is the other process's, which the kernel checks.
+    // SAFETY: the local iovec covers exactly `bytes`. The kernel validates the remote range.
     let read = unsafe { libc::process_vm_readv(thread as i32, &raw const local, 1, &raw const remote, 1, 0) };
     check(read as libc::c_long).map(|read| read as usize)
 }
 
-/// Writes another process's memory, all or an error.
+/// Writes to another process's memory. A short write is an error.
 pub fn write_memory(thread: u32, address: u64, bytes: &[u8]) -> io::Result<()> {
     let local = libc::iovec {
         iov_base: bytes.as_ptr().cast_mut().cast(),
@@ -182,7 +183,7 @@ pub fn write_memory(thread: u32, address: u64, bytes: &[u8]) -> io::Result<()> {
         iov_base: address as *mut libc::c_void,
         iov_len: bytes.len(),
     };
-    // SAFETY: the local part is the slice, which is only read; the remote one is the other process's, which the kernel checks.
+    // SAFETY: the local iovec covers exactly `bytes` and is only read. The kernel validates the remote range.
     let written =
         unsafe { libc::process_vm_writev(thread as i32, &raw const local, 1, &raw const remote, 1, 0) };
     match check(written as libc::c_long)? as usize == bytes.len() {
@@ -194,19 +195,19 @@ pub fn write_memory(thread: u32, address: u64, bytes: &[u8]) -> io::Result<()> {
 /// Registers of a stopped thread.
 pub type Registers = libc::user_regs_struct;
 
-/// A stop or an end that `waitpid` has told of.
+/// A state change reported by `waitpid`.
 #[derive(Debug, Clone, Copy)]
 pub struct Waited {
-    /// Whose.
+    /// The process or thread that changed state.
     pub pid: u32,
-    /// As `waitpid` has it.
+    /// The raw wait status.
     pub status: i32,
 }
 
-/// What has become of a child or a traced thread, if something has.
+/// Returns the next state change of any child or tracee, without blocking.
 pub fn wait_any() -> Option<Waited> {
     let mut status = 0;
-    // SAFETY: the status is the call's.
+    // SAFETY: `status` is valid for writes.
     let pid = unsafe {
         libc::waitpid(
             -1,
@@ -221,11 +222,11 @@ pub fn wait_any() -> Option<Waited> {
 }
 
 fn ptrace(request: libc::c_uint, thread: u32, address: usize, data: usize) -> io::Result<()> {
-    // SAFETY: for requests that take numbers, or the address of a structure that the caller has.
+    // SAFETY: callers pass either integers or the address of a live structure that fits the request.
     check(unsafe { libc::ptrace(request, thread as i32, address, data) }).map(drop)
 }
 
-/// Traces a thread until its next program: it stops when it has executed one.
+/// Attaches to a thread so that it stops after its next successful `execve`.
 pub fn seize(thread: u32) -> io::Result<()> {
     ptrace(
         libc::PTRACE_SEIZE,
@@ -235,12 +236,12 @@ pub fn seize(thread: u32) -> io::Result<()> {
     )
 }
 
-/// Has a traced thread stop soon.
+/// Asks a traced thread to stop (`PTRACE_INTERRUPT`).
 pub fn interrupt(thread: u32) -> io::Result<()> {
     ptrace(libc::PTRACE_INTERRUPT, thread, 0, 0)
 }
 
-/// Lets a stopped thread run, with this signal if it is not 0.
+/// Resumes a stopped tracee, delivering `signal` unless it is 0.
 pub fn resume(thread: u32, signal: i32) -> io::Result<()> {
     ptrace(libc::PTRACE_CONT, thread, 0, signal as usize)
 }
@@ -250,21 +251,21 @@ pub fn resume_until_call(thread: u32) -> io::Result<()> {
     ptrace(libc::PTRACE_SYSCALL, thread, 0, 0)
 }
 
-/// Leaves a traced thread in a group stop, until that ends.
+/// Leaves a tracee in its group stop until it is continued (`PTRACE_LISTEN`).
 pub fn listen(thread: u32) -> io::Result<()> {
     ptrace(libc::PTRACE_LISTEN, thread, 0, 0)
 }
 
-/// Lets a stopped thread run, and traces it no more.
+/// Detaches from a stopped tracee and resumes it.
 pub fn detach(thread: u32, signal: i32) -> io::Result<()> {
     ptrace(libc::PTRACE_DETACH, thread, 0, signal as usize)
 }
 
-/// Registers of a stopped thread.
+/// Reads the registers of a stopped thread.
 pub fn registers(thread: u32) -> io::Result<Registers> {
     let mut registers = MaybeUninit::<Registers>::uninit();
     ptrace(libc::PTRACE_GETREGS, thread, 0, registers.as_mut_ptr() as usize)?;
-    // SAFETY: the call has filled them in.
+    // SAFETY: `PTRACE_GETREGS` has initialized the structure.
     Ok(unsafe { registers.assume_init() })
 }
 
@@ -278,7 +279,7 @@ pub fn set_registers(thread: u32, registers: &Registers) -> io::Result<()> {
     )
 }
 
-/// Eight bytes of a stopped thread's memory, which may be code.
+/// Reads eight bytes of a stopped thread's memory, which may be code.
 pub fn peek(thread: u32, address: u64) -> io::Result<u64> {
     let mut word = [0; 8];
     match read_memory(thread, address, &mut word)? {
@@ -287,19 +288,20 @@ pub fn peek(thread: u32, address: u64) -> io::Result<u64> {
     }
 }
 
-/// Replaces them.
+/// Writes eight bytes of a stopped thread's memory, which may be code.
 pub fn poke(thread: u32, address: u64, word: u64) -> io::Result<()> {
     ptrace(libc::PTRACE_POKEDATA, thread, address as usize, word as usize)
 }
 
-/// The number that a thread had before it executed a program, which gives it its process's.
+/// Returns the id that a thread had before `execve` replaced it with the process's pid.
 pub fn former_thread(thread: u32) -> io::Result<u32> {
     let mut message: libc::c_ulong = 0;
     ptrace(libc::PTRACE_GETEVENTMSG, thread, 0, &raw mut message as usize)?;
     Ok(message as u32)
 }
 
-/// Executes a program, past a filter that lets `fourth` pass or tells of it. `fifth` points to a text for the supervisor. Returns only if it fails.
+/// Calls `execve` with two extra arguments: the token `fourth` for the seccomp filter and supervisor, and the
+/// message `fifth` for the supervisor. Returns the errno on failure.
 pub fn execute_past(
     program: &CStr,
     arguments: &[CString],
@@ -315,7 +317,8 @@ pub fn execute_past(
             .collect()
     };
     let (arguments, environment) = (list(arguments), list(environment));
-    // SAFETY: both lists end with NULL and their strings with NUL; the call does not have the others.
+    // SAFETY: both lists are NULL-terminated and their strings NUL-terminated. `execve` ignores the extra
+    // arguments.
     unsafe {
         libc::syscall(
             libc::SYS_execve,
@@ -329,10 +332,10 @@ pub fn execute_past(
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// `PTRACE_EVENT_STOP`, which the C library's header does not name.
+/// `PTRACE_EVENT_STOP`, which the libc header does not define.
 pub const EVENT_STOP: i32 = 128;
 
-/// Whether a process cannot gain privileges by what it executes (`no_new_privs`).
+/// Returns whether a thread has `no_new_privs` set.
 pub fn is_without_new_privileges(thread: u32) -> bool {
     afield_link::machine::read_proc(format!("/proc/{thread}/status")).is_ok_and(|status| {
         status.lines().any(|line| {

@@ -1,4 +1,5 @@
-//! Executing a forwarded call: checked against the table, with memory of the deputy's own for every pointer.
+//! Validates a forwarded system call against the syscall table and executes it, with a deputy-owned buffer
+//! for every pointer.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
@@ -10,43 +11,43 @@ use thiserror::Error;
 
 use super::interrupt::{self, Flag};
 
-/// Longest path, with its NUL.
+/// Maximum path length, including the NUL.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Why a call is not executed.
+/// The reason a forwarded system call was rejected.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum CallError {
-    /// The table does not say that home executes it.
+    /// The syscall table does not list the call as executed at home.
     #[error("call {0} is not one that home executes")]
     NotHome(u32),
-    /// Its memory is not as the table says.
+    /// An argument's buffer does not match the syscall table.
     #[error("call {number}: argument {argument} does not match the syscall table")]
     Shape {
-        /// The call.
+        /// The system call number.
         number: u32,
-        /// The argument.
+        /// The index of the invalid argument.
         argument: usize,
     },
-    /// A descriptor is not one of the deputy's.
+    /// A descriptor argument names a handle that the deputy does not have.
     #[error("call {number}: no home object {handle}")]
     Object {
-        /// The call.
+        /// The system call number.
         number: u32,
-        /// What the node named.
+        /// The unknown handle.
         handle: u64,
     },
-    /// A socket option whose value is more than bytes.
+    /// The socket option's value is not plain data.
     #[error("socket option {name} of level {level} has pointers")]
     SocketOption {
-        /// `SOL_*`.
+        /// The option level (`SOL_*`).
         level: i32,
-        /// The option.
+        /// The option number.
         name: i32,
     },
 }
 
 impl CallError {
-    /// What the guest gets.
+    /// Returns the errno to report to the guest.
     pub fn errno(&self) -> i32 {
         match self {
             Self::NotHome(_) => libc::EINVAL,
@@ -57,9 +58,9 @@ impl CallError {
     }
 }
 
-/// Calls that the table calls events, because the session looks at them first, and which it may then send home: signals to
-/// threads that are not the guest's own, and what the node's kernel does not ask the file door for (access lists, and what only
-/// privileged users may do to files).
+/// Calls of class `Event` that the node inspects first and may then forward home: signals to other processes'
+/// threads, and file operations that the node's kernel does not pass to the FUSE server (ACLs and privileged
+/// operations).
 const PASSED_ON: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,
@@ -74,34 +75,34 @@ const PASSED_ON: [u32; 11] = [
     nr::IOCTL,
 ];
 
-/// One argument's memory.
+/// The buffer behind one pointer argument.
 #[derive(Debug, Clone)]
 struct Memory {
     bytes: Vec<u8>,
     output: bool,
 }
 
-/// A call that may be made: its number is one that home executes, and every argument that the table calls a pointer is
-/// NULL or memory of the length that the call uses.
+/// A validated system call: home may execute it, and every pointer argument is either NULL or a buffer of the
+/// length that the call uses.
 #[derive(Debug)]
 pub struct Prepared {
     number: u32,
     registers: [u64; 6],
     memory: [Option<Memory>; 6],
-    /// In the order of the call's buffers, which is that of the reply.
+    /// Argument indices in the order of the request's buffers, which is also their order in the reply.
     order: Vec<usize>,
-    /// Which registers are numbers.
+    /// Which arguments are plain integers.
     numbers: [bool; 6],
-    /// Home objects among the arguments, which stay open until the call is over.
+    /// The files behind descriptor arguments, held open until the call completes.
     files: Vec<Arc<OwnedFd>>,
     blocks: bool,
     opens: bool,
-    /// The descriptor that the call has returned.
+    /// The new descriptor that the call returned.
     made: Option<OwnedFd>,
 }
 
 impl Prepared {
-    /// Checks a call. `object` finds the home object of a handle.
+    /// Validates a forwarded call. `object` maps a handle to its descriptor.
     pub fn new(
         number: u32,
         registers: [u64; 6],
@@ -146,7 +147,7 @@ impl Prepared {
                 }
                 Arg::In(_) | Arg::Out(_) | Arg::InOut(_) | Arg::String => {
                     let Some(buffer) = buffer else {
-                        // NULL, as the guest had it.
+                        // The guest passed NULL.
                         continue;
                     };
                     if (buffer.input, buffer.output) != (argument.is_input(), argument.is_output()) {
@@ -184,7 +185,7 @@ impl Prepared {
                 return Err(refused);
             }
         }
-        // The kernel must not be told of more room than there is.
+        // Clamp length arguments to the real buffer size.
         for argument in shape {
             if let Arg::Out(Len::Pointee { index, max }) = argument
                 && let Some(memory) = &mut prepared.memory[*index as usize]
@@ -200,51 +201,51 @@ impl Prepared {
         Ok(prepared)
     }
 
-    /// The call's number.
+    /// Returns the system call number.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// Whether the table says that it may wait for long.
+    /// Returns whether the syscall table marks the call as blocking.
     pub fn blocks(&self) -> bool {
         self.blocks
     }
 
-    /// Whether the result is a new descriptor.
+    /// Returns whether the call's result is a new descriptor.
     pub fn opens(&self) -> bool {
         self.opens
     }
 
-    /// The first home object among the arguments.
+    /// Returns the call's first descriptor argument.
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
         self.files.first().map(|file| file.as_fd())
     }
 
-    /// A register that is a number. 0 for memory.
+    /// Returns the value of an integer argument, or 0 for a pointer argument.
     pub fn register(&self, index: usize) -> u64 {
         self.registers[index]
     }
 
-    /// All registers.
+    /// Returns all argument values, with 0 for pointers.
     pub fn registers(&self) -> &[u64; 6] {
         &self.registers
     }
 
-    /// Changes a register that is a number.
+    /// Sets an integer argument. Has no effect on other kinds of argument.
     pub fn set_register(&mut self, index: usize, value: u64) {
         if self.numbers[index] {
             self.registers[index] = value;
         }
     }
 
-    /// The memory of an argument; `None` if it is NULL.
+    /// Returns the buffer of a pointer argument, or `None` if it is NULL.
     pub fn memory(&mut self, index: usize) -> Option<&mut [u8]> {
         self.memory[index]
             .as_mut()
             .map(|memory| memory.bytes.as_mut_slice())
     }
 
-    /// Gives an argument that was NULL memory of the deputy's own, which is not part of the reply.
+    /// Supplies a scratch buffer for a NULL argument. The buffer is not included in the reply.
     pub fn provide_memory(&mut self, index: usize, bytes: usize) {
         if self.memory[index].is_none() {
             self.memory[index] = Some(Memory {
@@ -254,7 +255,7 @@ impl Prepared {
         }
     }
 
-    /// Makes the call: a value or a negated errno.
+    /// Executes the call and returns its result or a negated errno.
     pub fn make(&mut self, flag: &Flag) -> i64 {
         let mut arguments = self.registers;
         for (argument, memory) in arguments.iter_mut().zip(&mut self.memory) {
@@ -262,11 +263,12 @@ impl Prepared {
                 *argument = memory.bytes.as_mut_ptr() as u64;
             }
         }
-        // SAFETY: `new` checked against the table that what the kernel takes for a pointer is NULL or memory of ours, of
-        // the length that the call uses.
+        // SAFETY: `new` verified against the syscall table that each pointer argument is NULL or an owned
+        // buffer of the length that the call uses.
         let result = unsafe { interrupt::call(flag, i64::from(self.number), arguments) };
         if let (true, Ok(number)) = (self.opens && result >= 0, RawFd::try_from(result)) {
-            // SAFETY: by the table the call returns a new descriptor, which is nobody's yet.
+            // SAFETY: according to the syscall table the result is a new descriptor, so it has no other
+            // owner.
             let descriptor = unsafe { OwnedFd::from_raw_fd(number) };
             let _ = rustix::io::fcntl_setfd(&descriptor, rustix::io::FdFlags::CLOEXEC);
             self.made = Some(descriptor);
@@ -274,12 +276,12 @@ impl Prepared {
         result
     }
 
-    /// The new descriptor that the call has returned. `None` if there is none, or it has been taken.
+    /// Takes the new descriptor that the call returned, if any.
     pub fn take_descriptor(&mut self) -> Option<OwnedFd> {
         self.made.take()
     }
 
-    /// The output in the order of the reply.
+    /// Returns the output buffers in reply order.
     pub fn output(&self) -> impl Iterator<Item = &[u8]> {
         self.order
             .iter()
@@ -289,7 +291,7 @@ impl Prepared {
     }
 }
 
-/// The count that a buffer of four bytes holds.
+/// Reads the 32-bit length that argument `index` points to.
 fn pointee(buffers: &[Buffer<'_>], index: u8) -> Option<i32> {
     let buffer = buffers.iter().find(|buffer| buffer.argument == index)?;
     buffer
@@ -298,7 +300,7 @@ fn pointee(buffers: &[Buffer<'_>], index: u8) -> Option<i32> {
         .map(|count| i32::from_ne_bytes(*count))
 }
 
-/// A socket option's value must be bytes, all of which are there.
+/// Checks that a socket option's value is plain data and small enough to have been sent in full.
 fn check_option(number: u32, registers: &[u64; 6]) -> Result<(), CallError> {
     let (level, name) = (registers[1] as i32, registers[2] as i32);
     let set = number == nr::SETSOCKOPT;
@@ -315,7 +317,7 @@ fn shape_of<'a>(row: &'a Row, registers: &[u64; 6]) -> Result<&'a [Arg; 6], Call
     match row.class(registers) {
         Class::Home | Class::Both => Ok(row.shape(registers)),
         _ if PASSED_ON.contains(&row.number) => match row.shape(registers) {
-            // With these arguments it is not passed on.
+            // The call is not forwarded with these arguments.
             [Arg::None, ..] => Err(CallError::NotHome(row.number)),
             shape => Ok(shape),
         },
@@ -387,7 +389,7 @@ mod tests {
         assert_eq!(get(7, libc::SO_TYPE, 4, 4), Ok(0));
         assert_eq!(get(7, libc::SO_TYPE, 2, 2), Ok(0));
         assert_eq!(get(7, libc::SO_TYPE, -1, 0), Ok(-i64::from(libc::EINVAL)));
-        // Less memory than is said.
+        // The buffer is smaller than the declared length.
         assert!(get(7, libc::SO_TYPE, 4, 2).is_err());
         assert_eq!(
             get(8, libc::SO_TYPE, 4, 4),
@@ -396,7 +398,7 @@ mod tests {
                 handle: 8
             })
         );
-        // A filter could be read back with any length.
+        // Reading back a filter could write any number of bytes.
         assert!(get(7, 26, 4, 4).is_err());
     }
 

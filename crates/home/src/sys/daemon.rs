@@ -1,7 +1,7 @@
-//! What makes a daemon, and what it starts.
+//! Sets up the agent as a daemon and starts its child processes.
 //!
-//! The agent's descriptors through which it reads and writes for guests are in a table that its first thread does not have ([`out_of_sight`]),
-//! so that tools which look for a file's users, or kill them, do not find the agent.
+//! The descriptors through which the agent does I/O for guests live in a table that its main thread does not
+//! share ([`out_of_sight`]), so that tools that list or kill a file's users do not find the agent.
 
 use std::ffi::OsString;
 use std::io;
@@ -15,7 +15,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use super::process::{close_all_but, default_signals, end_with_parent, new_session};
 use super::signals::{self, Disposition, set_disposition};
 
-/// Takes on a name of its own, and takes off what the job that happened to start it was bound to.
+/// Sets the agent's command name and drops the CPU affinity and resource limits inherited from the job that
+/// started it.
 pub fn free_of_its_starter() {
     let _ = std::fs::write("/proc/self/comm", "afield-agent");
     let mut all = CpuSet::new();
@@ -24,11 +25,12 @@ pub fn free_of_its_starter() {
     }
     let _ = sched_setaffinity(None, &all);
     free_of_limits();
-    // Of those it cannot get rid of, a job's file operation is told; it is not a reason to end all jobs.
+    // If a file size limit remains, exceeding it should fail one operation, not kill all jobs.
     let _ = set_disposition(libc::SIGXFSZ, Disposition::Ignore, 0);
 }
 
-/// Limits that would hold for all later jobs. Only a privileged process can get rid of hard ones.
+/// Lifts inherited resource limits, which would otherwise affect all later jobs. Only a privileged process
+/// can raise hard limits.
 fn free_of_limits() {
     let files_max = std::fs::read_to_string("/proc/sys/fs/nr_open")
         .ok()
@@ -59,21 +61,22 @@ fn free_of_limits() {
     }
 }
 
-/// Does the work in a thread of its own, with a table of descriptors of its own. What the work opens is not among the process's descriptors
-/// as others see them, which are those of its first thread (`/proc/PID/fd`): the files that an agent has open are its guests', and who
-/// ends all who have a file open (`fuser -k`) means the guests. Should be called while the process has one thread.
+/// Runs `work` on a new thread with a separate descriptor table, so that its files do not appear in
+/// `/proc/PID/fd`, which shows the main thread's table. The agent's open files belong to its guests, and
+/// `fuser -k` should kill those guests rather than the agent. The process should be single-threaded.
 ///
-/// In the work, `/proc/self/fd` is not what it seems; `/proc/thread-self/fd` is.
+/// `work` must use `/proc/thread-self/fd` instead of `/proc/self/fd`.
 pub fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new()
             .name("agent".to_owned())
             .spawn_scoped(scope, work)?;
-        // Signals are the worker's.
+        // Leave all signals to the worker.
         let mask = signals::set_blocked(signals::ALL);
-        // SAFETY: takes a number. Afterwards this thread shares no table with any other, and does nothing but wait.
+        // SAFETY: the call takes only an integer. Afterwards this thread has a private descriptor table and
+        // only waits.
         if unsafe { libc::unshare(libc::CLONE_FILES) } == 0 {
-            // Where the end is told why.
+            // Keep the standard descriptors for the final error message.
             close_all_but(&[0, 1, 2]);
         }
         let outcome = worker.join();
@@ -82,18 +85,19 @@ pub fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     })
 }
 
-/// How many files this process may have open.
+/// Returns the soft limit on open files.
 pub fn files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Has a command start with default signals, in a session of its own, and end with the thread that starts it.
+/// Configures `command` to start in a new session with default signal handling, and to be killed when the
+/// spawning thread exits.
 pub fn end_with_starter(command: &mut Command) {
     let parent = std::process::id();
     let prepare = move || {
         default_signals();
         end_with_parent(libc::SIGKILL);
-        // SAFETY: no pointers.
+        // SAFETY: these calls take no pointers.
         unsafe {
             libc::setsid();
             if libc::getppid() as u32 != parent {
@@ -102,22 +106,23 @@ pub fn end_with_starter(command: &mut Command) {
         }
         Ok(())
     };
-    // SAFETY: between fork and execution only system calls are made.
+    // SAFETY: the closure makes only system calls between fork and exec.
     unsafe { command.pre_exec(prepare) };
 }
 
-/// Has a command start with default signals, in a session of its own, and go on when the process has ended that starts it.
+/// Configures `command` to start in a new session with default signal handling, and to outlive the spawning
+/// process.
 pub fn outlive_starter(command: &mut Command) {
     let prepare = || {
         default_signals();
         new_session();
         Ok(())
     };
-    // SAFETY: between fork and execution only system calls are made.
+    // SAFETY: the closure makes only system calls between fork and exec.
     unsafe { command.pre_exec(prepare) };
 }
 
-/// Executes this program anew as an embedded node, which gets the link and dies with the calling thread.
+/// Spawns afield as an embedded node that inherits `link` and is killed when the calling thread exits.
 pub fn start_node(arguments: &[OsString], link: OwnedFd) -> io::Result<Child> {
     let number = link.as_raw_fd();
     let mut command = Command::new("/proc/self/exe");
@@ -133,7 +138,7 @@ pub fn start_node(arguments: &[OsString], link: OwnedFd) -> io::Result<Child> {
     let prepare = move || {
         default_signals();
         end_with_parent(libc::SIGKILL);
-        // SAFETY: take and give numbers. The link is to stay open across the execution.
+        // SAFETY: these calls take only integers. `F_SETFD` keeps the link open across the exec.
         unsafe {
             if libc::getppid() as u32 != parent {
                 libc::_exit(125);
@@ -144,7 +149,7 @@ pub fn start_node(arguments: &[OsString], link: OwnedFd) -> io::Result<Child> {
         }
         Ok(())
     };
-    // SAFETY: between fork and execution only system calls are made.
+    // SAFETY: the closure makes only system calls between fork and exec.
     unsafe { command.pre_exec(prepare) };
     command.spawn()
 }

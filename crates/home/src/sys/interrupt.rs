@@ -1,14 +1,15 @@
-//! System calls that another thread can interrupt without losing the wake-up.
+//! System calls that another thread can interrupt without a lost wakeup.
 //!
-//! A worker's call is made by a stub that looks at the worker's flag and then makes the call. Whoever interrupts sets
-//! the flag and then sends [`SIGNAL`] to the thread. The signal may arrive between look and call, where the call would
-//! wait although it was interrupted; the handler therefore moves a thread that is in between to the stub's exit. Before
-//! the look the flag is seen; in the call the kernel ends it with `EINTR`; after it the call's result stands.
+//! A worker makes its call through a stub that first checks the worker's flag. The interrupting thread sets
+//! the flag and then sends [`SIGNAL`]. If the signal arrives between the check and the call, the call would
+//! block anyway, so the handler redirects a thread in that window to the stub's exit. Before the check, the
+//! flag is seen; during the call, the kernel returns `EINTR`; after it, the call's result stands.
 
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Below the first signal that programs can use; the C library keeps it for `pthread_cancel`, which nothing here uses.
+/// The cancellation signal. It is below the real-time signals available to programs; libc reserves it for
+/// `pthread_cancel`, which afield does not use.
 const SIGNAL: c_int = 32;
 
 std::arch::global_asm!(
@@ -61,43 +62,43 @@ unsafe extern "C" {
     fn afield_signal_return();
 }
 
-/// Set to interrupt the thread that owns it.
+/// A cancellation flag, set to interrupt the system call of the thread that uses it.
 #[derive(Debug, Default)]
 pub struct Flag(AtomicU32);
 
 impl Flag {
-    /// Before a new call.
+    /// Resets the flag for a new call.
     #[cfg(test)]
     pub fn clear(&self) {
         self.0.store(0, Ordering::SeqCst);
     }
 
-    /// Whether somebody interrupts.
+    /// Returns whether cancellation has been requested.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::SeqCst) != 0
     }
 
-    /// Interrupts the call which the thread `tid` of this process makes, or is about to make, under this flag; 0 if no
-    /// thread does yet.
+    /// Interrupts the call that thread `tid` of this process is making, or is about to make, with this flag.
+    /// Pass 0 if no thread has started it yet.
     pub fn interrupt(&self, tid: i32) {
         self.0.store(1, Ordering::SeqCst);
         if tid == 0 {
             return;
         }
-        // SAFETY: `tgkill` takes numbers only; the signal has a handler, which [`install`] has put there.
+        // SAFETY: `tgkill` takes only integers, and [`install`] has registered a handler for the signal.
         unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), tid, SIGNAL) };
     }
 }
 
-/// Makes a system call under a flag. Gives the kernel's own result: a value or a negated errno. `-EINTR` without the
-/// flag set is a signal that was meant for nobody: the caller makes the call again.
+/// Makes a system call that `flag` can interrupt, and returns the raw result or a negated errno. `-EINTR`
+/// with the flag clear is spurious, and the caller should retry.
 ///
 /// # Safety
 ///
-/// The call with these arguments must not break the memory of this process: pointers among them are valid for what the
-/// call does with them.
+/// The call must not violate this process's memory safety: every pointer argument must be valid for the
+/// accesses that the call performs.
 pub unsafe fn call(flag: &Flag, number: i64, arguments: [u64; 6]) -> i64 {
-    // SAFETY: the stub makes the call, for which the caller vouches, and reads the two references.
+    // SAFETY: the stub only reads the two references and makes the call, whose safety the caller guarantees.
     unsafe { afield_interruptible_call(flag.0.as_ptr(), number as u64, &arguments) }
 }
 
@@ -110,7 +111,7 @@ struct KernelAction {
     mask: u64,
 }
 
-/// Puts the handler in place. Once per process image; forks inherit it.
+/// Installs the handler for the cancellation signal. Call once after exec; forked children inherit it.
 pub fn install() {
     const SA_RESTORER: u64 = 0x0400_0000;
     let action = KernelAction {
@@ -119,8 +120,8 @@ pub fn install() {
         restorer: afield_signal_return as *const () as usize,
         mask: u64::MAX,
     };
-    // SAFETY: the structure is the kernel's for x86-64, the size that of its mask. The C library does not let programs
-    // handle this signal, so the call is made directly, with a restorer of our own.
+    // SAFETY: `action` has the kernel's x86-64 layout, and 8 is the size of its mask. libc refuses handlers
+    // for this signal, hence the raw call and our own restorer.
     unsafe {
         libc::syscall(
             libc::SYS_rt_sigaction,
@@ -136,7 +137,7 @@ extern "C" fn on_interrupt(_signal: c_int, _info: *mut c_void, context: *mut c_v
     let look = &raw const afield_interruptible_look as usize;
     let done = &raw const afield_interruptible_done as usize;
     let exit = &raw const afield_interruptible_exit as usize;
-    // SAFETY: the kernel passes a `ucontext_t` to a handler with `SA_SIGINFO`; nobody else has it.
+    // SAFETY: the kernel passes an `SA_SIGINFO` handler a `ucontext_t` to which it has exclusive access.
     let context = unsafe { &mut *context.cast::<libc::ucontext_t>() };
     let position = &mut context.uc_mcontext.gregs[libc::REG_RIP as usize];
     if (look..done).contains(&(*position as usize)) {
@@ -150,7 +151,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
 
-    /// However the interruption falls relative to the call's beginning, the call ends.
+    /// The call returns however the interruption races with its start.
     #[test]
     fn no_interruption_is_lost() {
         install();

@@ -9,29 +9,29 @@ use afield_link::sys::{Data, Room};
 use super::interrupt::{self, Flag};
 use super::object::last_errno;
 
-/// A message to be sent.
+/// The arguments of a `sendmsg` call.
 #[derive(Debug)]
 pub struct Parcel<'a> {
-    /// Address; `None` for NULL.
+    /// The destination address, or `None` for NULL.
     pub name: Option<&'a [u8]>,
-    /// Ancillary data in the kernel's form.
+    /// Ancillary data in the kernel's `cmsghdr` format.
     pub control: &'a [u8],
-    /// Contents.
+    /// The message payload.
     pub data: Data<'a>,
 }
 
-/// Room for a message, and after the call the message.
+/// The buffers for a `recvmsg` call, which hold the message afterwards.
 #[derive(Debug, Default)]
 pub struct Letterbox {
-    /// Room for the address, then the address; `None` for NULL.
+    /// The buffer for the sender's address, or `None` for NULL. The call truncates it to the received length.
     pub name: Option<Vec<u8>>,
-    /// Length of the address, which may be more than the room.
+    /// The full length of the address, which may exceed the buffer.
     pub name_length: u32,
-    /// Room for ancillary data, then what there is.
+    /// The buffer for ancillary data. The call truncates it to the received length.
     pub control: Vec<u8>,
-    /// Room for the contents; not cut.
+    /// The payload buffer. The call does not truncate it.
     pub data: Vec<u8>,
-    /// `MSG_*`.
+    /// The `MSG_*` flags of the received message.
     pub flags: u32,
 }
 
@@ -39,7 +39,7 @@ fn result(value: i64) -> Result<usize, i32> {
     usize::try_from(value).map_err(|_| -value as i32)
 }
 
-/// `sendmsg`.
+/// Calls `sendmsg` interruptibly.
 pub fn send(flag: &Flag, socket: BorrowedFd<'_>, parcel: &Parcel<'_>, flags: u32) -> Result<usize, i32> {
     let mut piece = libc::iovec {
         iov_base: parcel.data.start().cast_mut().cast(),
@@ -66,11 +66,12 @@ pub fn send(flag: &Flag, socket: BorrowedFd<'_>, parcel: &Parcel<'_>, flags: u32
         0,
         0,
     ];
-    // SAFETY: the structure and everything that it points to live during the call, which only reads them.
+    // SAFETY: `message` and all buffers it points to outlive the call, which only reads them.
     result(unsafe { interrupt::call(flag, libc::SYS_sendmsg, arguments) })
 }
 
-/// `recvmsg` into `room`, the contents to another place if there is one for them. Descriptors that come along are close-on-exec.
+/// Calls `recvmsg` interruptibly, filling `room`. The payload goes to `contents` instead, if given. Received
+/// descriptors are close-on-exec.
 pub fn receive(
     flag: &Flag,
     socket: BorrowedFd<'_>,
@@ -97,7 +98,7 @@ pub fn receive(
         room.control.as_mut_ptr().cast()
     };
     message.msg_controllen = room.control.len();
-    // Only local sockets bring descriptors, and not all others know the flag.
+    // Only Unix sockets carry descriptors, and some other families reject the flag.
     let is_local = !room.control.is_empty()
         && rustix::net::sockopt::socket_domain(socket)
             .is_ok_and(|domain| domain == rustix::net::AddressFamily::UNIX);
@@ -114,7 +115,7 @@ pub fn receive(
         0,
         0,
     ];
-    // SAFETY: the structure and everything that it points to live during the call, with the lengths it says.
+    // SAFETY: `message` and all buffers it points to outlive the call and have the stated lengths.
     let count = result(unsafe { interrupt::call(flag, libc::SYS_recvmsg, arguments) })?;
     room.name_length = message.msg_namelen;
     if let Some(name) = &mut room.name {
@@ -128,11 +129,11 @@ pub fn receive(
     Ok(count)
 }
 
-/// Takes the descriptors out of ancillary data that [`receive`] has brought, in order. In their places there are then their
-/// indices, counted from `first`.
+/// Takes ownership of the descriptors in ancillary data from [`receive`], in order. Each is replaced by its
+/// index, counting from `first`.
 pub fn take_descriptors(control: &mut [u8], first: usize) -> Vec<OwnedFd> {
     let mut taken = Vec::new();
-    // The kernel has written it.
+    // Parsing cannot fail: the kernel wrote this data.
     for piece in sockets::controls(control).unwrap_or_default() {
         if !piece.has_descriptors() {
             continue;
@@ -141,18 +142,18 @@ pub fn take_descriptors(control: &mut [u8], first: usize) -> Vec<OwnedFd> {
         for number in numbers {
             let descriptor = RawFd::from_ne_bytes(*number);
             if descriptor < 0 {
-                // `SCM_PIDFD` of a process that is gone.
+                // `SCM_PIDFD` of a process that has exited.
                 continue;
             }
             *number = ((first + taken.len()) as i32).to_ne_bytes();
-            // SAFETY: the kernel has just made this descriptor for us, and nobody else has seen it.
+            // SAFETY: the kernel just created this descriptor, so it has no other owner.
             taken.push(unsafe { OwnedFd::from_raw_fd(descriptor) });
         }
     }
     taken
 }
 
-/// Attaches a packet filter: `setsockopt` with these instructions.
+/// Attaches a classic BPF program to a socket with `setsockopt`.
 pub fn attach_filter(socket: BorrowedFd<'_>, level: i32, name: i32, instructions: &[u8]) -> Result<i64, i32> {
     let count = instructions.len() / FILTER_INSTRUCTION_BYTES;
     if count > FILTER_INSTRUCTIONS_MAX || !instructions.len().is_multiple_of(FILTER_INSTRUCTION_BYTES) {
@@ -163,7 +164,7 @@ pub fn attach_filter(socket: BorrowedFd<'_>, level: i32, name: i32, instructions
         len: count as u16,
         filter: instructions.as_ptr().cast_mut().cast(),
     };
-    // SAFETY: the program's instructions live during the call and are only read.
+    // SAFETY: the instructions outlive the call and are only read.
     let outcome = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -176,14 +177,14 @@ pub fn attach_filter(socket: BorrowedFd<'_>, level: i32, name: i32, instructions
     if outcome < 0 { Err(last_errno()) } else { Ok(0) }
 }
 
-/// Whether the socket has a time-out for the direction (`SO_RCVTIMEO` or `SO_SNDTIMEO`).
+/// Returns whether the socket has the timeout `direction` (`SO_RCVTIMEO` or `SO_SNDTIMEO`) set.
 pub fn has_timeout(socket: BorrowedFd<'_>, direction: i32) -> bool {
     let mut time = libc::timeval {
         tv_sec: 0,
         tv_usec: 0,
     };
     let mut length = size_of_val(&time) as u32;
-    // SAFETY: the structure has the length that is said.
+    // SAFETY: `time` is valid for `length` bytes.
     let outcome = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -202,7 +203,7 @@ pub fn control(file: BorrowedFd<'_>, command: i32, number: i64, memory: &mut [u8
     const F_GETSIG: i32 = 11;
     const F_SETOWN_EX: i32 = 15;
     const F_GETOWN_EX: i32 = 16;
-    // SAFETY: the commands take a number, nothing, or a structure of two `int`s.
+    // SAFETY: these commands take an integer, nothing, or a structure of two `int`s, which fits `memory`.
     let outcome = unsafe {
         match command {
             libc::F_SETOWN

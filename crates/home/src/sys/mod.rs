@@ -1,4 +1,4 @@
-//! What the safe layers below cannot say: the system calls of a deputy, and what makes a process one.
+//! Wrappers for the system calls of deputies and the agent that have no safe interface in our dependencies.
 
 pub mod call;
 pub mod daemon;

@@ -1,7 +1,7 @@
-//! Reading, writing and controlling what a deputy has open, as interruptible calls.
+//! Interruptible I/O and control calls on the deputy's open files.
 //!
-//! `ioctl` is executed for a list of commands whose memory is known. All others fail with `ENOTTY`, because a node could otherwise have home's
-//! kernel follow pointers.
+//! `ioctl` is restricted to an allowlist of commands with known argument layouts. All others fail with
+//! `ENOTTY`, because a node could otherwise make home's kernel dereference arbitrary pointers.
 
 use std::ffi::CStr;
 use std::io;
@@ -12,12 +12,12 @@ use rustix::fs::OFlags;
 
 use super::interrupt::{self, Flag};
 
-/// The kernel's result as a value.
+/// Converts a raw system call result into a value or an errno.
 fn result(value: i64) -> Result<i64, i32> {
     if value < 0 { Err(-value as i32) } else { Ok(value) }
 }
 
-/// `read`, or `pread` at an offset.
+/// Calls `read`, or `pread` if `offset` is given.
 pub fn read(flag: &Flag, file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let mut arguments = [
         file.as_raw_fd() as u64,
@@ -34,11 +34,11 @@ pub fn read(flag: &Flag, file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i
         }
         None => libc::SYS_read,
     };
-    // SAFETY: reads into the room, no more than its length.
+    // SAFETY: `room` is valid for writes of the given length.
     result(unsafe { interrupt::call(flag, number, arguments) }).map(|count| count as usize)
 }
 
-/// `write`, or `pwrite` at an offset.
+/// Calls `write`, or `pwrite` if `offset` is given.
 pub fn write(flag: &Flag, file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let mut arguments = [
         file.as_raw_fd() as u64,
@@ -55,17 +55,17 @@ pub fn write(flag: &Flag, file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i
         }
         None => libc::SYS_write,
     };
-    // SAFETY: writes from the data, no more than its length.
+    // SAFETY: `data` is valid for reads of the given length.
     result(unsafe { interrupt::call(flag, number, arguments) }).map(|count| count as usize)
 }
 
-/// `preadv2` that never waits. `EOPNOTSUPP` where the file cannot promise that.
+/// Reads with `RWF_NOWAIT`. Fails with `EOPNOTSUPP` if the file does not support that.
 pub fn read_now(file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let piece = libc::iovec {
         iov_base: room.start().cast(),
         iov_len: room.length(),
     };
-    // SAFETY: the vector's one piece is the room.
+    // SAFETY: the single iovec covers exactly `room`.
     let count = unsafe {
         libc::preadv2(
             file.as_raw_fd(),
@@ -78,13 +78,13 @@ pub fn read_now(file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i64>) -> R
     usize::try_from(count).map_err(|_| last_errno())
 }
 
-/// `pwritev2` that never waits. `EOPNOTSUPP` where the file cannot promise that.
+/// Writes with `RWF_NOWAIT`. Fails with `EOPNOTSUPP` if the file does not support that.
 pub fn write_now(file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let piece = libc::iovec {
         iov_base: data.start().cast_mut().cast(),
         iov_len: data.length(),
     };
-    // SAFETY: the vector's one piece is the data, which is only read.
+    // SAFETY: the single iovec covers exactly `data`, which is only read.
     let count = unsafe {
         libc::pwritev2(
             file.as_raw_fd(),
@@ -97,7 +97,7 @@ pub fn write_now(file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i64>) -> R
     usize::try_from(count).map_err(|_| last_errno())
 }
 
-/// `flock`: shared (`F_RDLCK`), exclusive (`F_WRLCK`) or none (`F_UNLCK`).
+/// Calls `flock`. `kind` is `F_RDLCK` (shared), `F_WRLCK` (exclusive) or `F_UNLCK`.
 pub fn flock(flag: &Flag, file: BorrowedFd<'_>, kind: u32, wait: bool) -> Result<i64, i32> {
     let operation = match kind as i32 {
         libc::F_RDLCK => libc::LOCK_SH,
@@ -107,36 +107,38 @@ pub fn flock(flag: &Flag, file: BorrowedFd<'_>, kind: u32, wait: bool) -> Result
     };
     let operation = operation | if wait { 0 } else { libc::LOCK_NB };
     let arguments = [file.as_raw_fd() as u64, operation as u64, 0, 0, 0, 0];
-    // SAFETY: integers only.
+    // SAFETY: the call takes only integer arguments.
     result(unsafe { interrupt::call(flag, libc::SYS_flock, arguments) })
 }
 
-/// The errno of the call just made.
+/// Returns the calling thread's `errno`.
 pub fn last_errno() -> i32 {
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// An `ioctl` with memory. The caller has looked up that the command uses no more of it than there is.
+/// Calls `ioctl` interruptibly without validating the argument.
 ///
 /// # Safety
 ///
-/// The command must read and write at most `memory`, and its contents must not be pointers.
+/// If the command takes a pointer, `argument` must point to a buffer that covers everything the command
+/// accesses and contains no pointers.
 unsafe fn control_raw(flag: &Flag, file: BorrowedFd<'_>, command: u32, argument: u64) -> Result<i64, i32> {
     let arguments = [file.as_raw_fd() as u64, u64::from(command), argument, 0, 0, 0];
-    // SAFETY: the caller vouches.
+    // SAFETY: guaranteed by the caller.
     result(unsafe { interrupt::call(flag, libc::SYS_ioctl, arguments) })
 }
 
-/// What the argument of an `ioctl` is.
+/// The argument type of an `ioctl` command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operand {
-    /// A number (or nothing).
+    /// An integer, or no argument.
     Number,
-    /// Memory of that many bytes, which contains no pointers.
+    /// A pointer to a buffer of this size that contains no pointers.
     Memory(usize),
 }
 
-/// Commands that are executed for a guest. All others could make the kernel follow pointers that a node chose.
+/// The `ioctl` commands allowed for guests. Others could make the kernel dereference pointers chosen by a
+/// node.
 const COMMANDS: &[(u64, Operand)] = &[
     (libc::TCGETS, Operand::Memory(36)),
     (libc::TCSETS, Operand::Memory(36)),
@@ -189,7 +191,7 @@ const COMMANDS: &[(u64, Operand)] = &[
     (libc::TIOCSLCKTRMIOS, Operand::Memory(36)),
     (libc::TIOCGICOUNT, Operand::Memory(80)),
     (libc::TIOCMIWAIT, Operand::Number),
-    // What pointers there are in these are numbers to the kernel.
+    // The kernel treats the pointer fields of these structures as plain integers.
     (libc::TIOCGSERIAL, Operand::Memory(72)),
     (libc::TIOCSSERIAL, Operand::Memory(72)),
     (libc::TIOCGRS485, Operand::Memory(32)),
@@ -206,7 +208,8 @@ const COMMANDS: &[(u64, Operand)] = &[
     (0x8906, Operand::Memory(16)),
     (0x8907, Operand::Memory(16)),
     (0x894b, Operand::Memory(4)),
-    // SIOCGIFNAME, and of an interface flags, addresses, metric, MTU, hardware address, index, queue length and map.
+    // SIOCGIFNAME, and an interface's flags, addresses, metric, MTU, hardware address, index, queue length
+    // and map.
     (0x8910, Operand::Memory(40)),
     (0x8913, Operand::Memory(40)),
     (0x8914, Operand::Memory(40)),
@@ -248,7 +251,7 @@ const COMMANDS: &[(u64, Operand)] = &[
     (0x8004_5200, Operand::Memory(4)),
 ];
 
-/// The operand of a command, if it is one that can be executed for a guest.
+/// Returns the argument type of an `ioctl` command, or `None` if it is not allowed for guests.
 pub fn operand(command: u32) -> Option<Operand> {
     COMMANDS
         .iter()
@@ -256,8 +259,8 @@ pub fn operand(command: u32) -> Option<Operand> {
         .map(|(_, operand)| *operand)
 }
 
-/// An `ioctl` of the commands that [`operand`] knows; others fail with `ENOTTY`, and too little memory with `EFAULT`. The
-/// memory holds what the command left there afterwards.
+/// Executes an `ioctl` that [`operand`] allows, leaving its output in `memory`. Fails with `ENOTTY` for other
+/// commands, and with `EFAULT` if `memory` is too small.
 pub fn control(
     flag: &Flag,
     file: BorrowedFd<'_>,
@@ -267,16 +270,16 @@ pub fn control(
 ) -> Result<i64, i32> {
     match operand(command) {
         None => Err(libc::ENOTTY),
-        // SAFETY: the command takes a number.
+        // SAFETY: the command takes an integer.
         Some(Operand::Number) => unsafe { control_raw(flag, file, command, number) },
         Some(Operand::Memory(bytes)) if memory.len() < bytes => Err(libc::EFAULT),
-        // SAFETY: the memory is as large as the command's structure, which has no pointers.
+        // SAFETY: `memory` is at least as large as the command's structure, which has no pointers.
         Some(Operand::Memory(_)) => unsafe { control_raw(flag, file, command, memory.as_mut_ptr() as u64) },
     }
 }
 
-/// Lists the network's interfaces and their addresses: as many of the kernel's `struct ifreq` as fit `room` bytes. Without room, how
-/// many bytes there are.
+/// Lists network interfaces with `SIOCGIFCONF`, returning as many `struct ifreq` as fit in `room` bytes. If
+/// `room` is 0, returns only the required size.
 pub fn interfaces(socket: BorrowedFd<'_>, room: usize) -> Result<(i64, Vec<u8>), i32> {
     #[repr(C)]
     struct List {
@@ -292,7 +295,8 @@ pub fn interfaces(socket: BorrowedFd<'_>, room: usize) -> Result<(i64, Vec<u8>),
             bytes.as_mut_ptr()
         },
     };
-    // SAFETY: the structure is the kernel's `struct ifconf`; it writes at most `length` bytes to the address.
+    // SAFETY: `list` has the layout of `struct ifconf`, and the kernel writes at most `length` bytes to
+    // `address`.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFCONF, &raw mut list) } < 0 {
         return Err(last_errno());
     }
@@ -300,25 +304,25 @@ pub fn interfaces(socket: BorrowedFd<'_>, room: usize) -> Result<(i64, Vec<u8>),
     Ok((i64::from(list.length), bytes))
 }
 
-/// `fsync` or `fdatasync`.
+/// Calls `fsync`, or `fdatasync` if `data_only` is set.
 pub fn sync(flag: &Flag, file: BorrowedFd<'_>, data_only: bool) -> Result<i64, i32> {
     let number = if data_only {
         libc::SYS_fdatasync
     } else {
         libc::SYS_fsync
     };
-    // SAFETY: takes a number.
+    // SAFETY: the call takes only an integer argument.
     result(unsafe { interrupt::call(flag, number, [file.as_raw_fd() as u64, 0, 0, 0, 0, 0]) })
 }
 
-/// `fallocate`.
+/// Calls `fallocate` interruptibly.
 pub fn allocate(flag: &Flag, file: BorrowedFd<'_>, mode: u64, offset: i64, length: i64) -> Result<i64, i32> {
     let arguments = [file.as_raw_fd() as u64, mode, offset as u64, length as u64, 0, 0];
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     result(unsafe { interrupt::call(flag, libc::SYS_fallocate, arguments) })
 }
 
-/// Opens a file by its path from a directory; close-on-exec.
+/// Opens an existing file relative to `directory`, close-on-exec.
 pub fn open(flag: &Flag, directory: BorrowedFd<'_>, path: &CStr, flags: u32) -> Result<OwnedFd, i32> {
     let refused = (libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW) as u32;
     let flags = (flags & !refused) | libc::O_CLOEXEC as u32;
@@ -330,18 +334,18 @@ pub fn open(flag: &Flag, directory: BorrowedFd<'_>, path: &CStr, flags: u32) -> 
         0,
         0,
     ];
-    // SAFETY: the path ends with NUL, as its type says.
+    // SAFETY: `path` is a NUL-terminated `CStr`.
     let opened = result(unsafe { interrupt::call(flag, libc::SYS_openat, arguments) })?;
-    // SAFETY: the call made it for us.
+    // SAFETY: the call just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(opened as RawFd) })
 }
 
-/// A descriptor of the process at the other end of a socket; close-on-exec.
+/// Returns a close-on-exec pidfd of the socket's peer.
 pub fn peer_process(socket: BorrowedFd<'_>) -> Result<OwnedFd, i32> {
     const SO_PEERPIDFD: i32 = 77;
     let mut number: i32 = -1;
     let mut length = size_of::<i32>() as libc::socklen_t;
-    // SAFETY: a live integer and its size.
+    // SAFETY: `number` is valid for `length` bytes.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -356,11 +360,11 @@ pub fn peer_process(socket: BorrowedFd<'_>) -> Result<OwnedFd, i32> {
             .raw_os_error()
             .unwrap_or(libc::EIO));
     }
-    // SAFETY: the call made it for us.
+    // SAFETY: the call just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Opens the file behind a descriptor once more, as its name in `/proc` does.
+/// Reopens `file` through `/proc/self/fd`.
 pub fn open_again(file: BorrowedFd<'_>, flags: u32) -> Result<OwnedFd, i32> {
     let flags = OFlags::from_bits_retain(flags) | OFlags::NOCTTY;
     let opened = crate::proc::open(&format!("self/fd/{}", file.as_raw_fd()), flags);
@@ -369,7 +373,7 @@ pub fn open_again(file: BorrowedFd<'_>, flags: u32) -> Result<OwnedFd, i32> {
         .map_err(|error| error.raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// A record lock by `fcntl`: `F_GETLK`, `F_SETLK` or `F_SETLKW`.
+/// Calls `fcntl` with a record lock command: `F_GETLK`, `F_SETLK` or `F_SETLKW`.
 pub fn record_lock(
     flag: &Flag,
     file: BorrowedFd<'_>,
@@ -384,14 +388,14 @@ pub fn record_lock(
         0,
         0,
     ];
-    // SAFETY: the commands that are passed take a `struct flock`.
+    // SAFETY: callers pass only commands that take a `struct flock`.
     result(unsafe { interrupt::call(flag, libc::SYS_fcntl, arguments) })
 }
 
-/// The kernel's `struct stat`.
+/// Calls `fstat` and returns the kernel's `struct stat` as bytes.
 pub fn status(file: BorrowedFd<'_>) -> Result<[u8; 144], i32> {
     let mut status = [0u8; 144];
-    // SAFETY: the structure has 144 bytes on x86-64.
+    // SAFETY: `struct stat` is 144 bytes on x86-64.
     let outcome = unsafe { libc::syscall(libc::SYS_fstat, file.as_raw_fd(), status.as_mut_ptr()) };
     if outcome < 0 {
         Err(last_errno())
@@ -400,9 +404,9 @@ pub fn status(file: BorrowedFd<'_>) -> Result<[u8; 144], i32> {
     }
 }
 
-/// Sets the open-file flags that can be set.
+/// Sets the file status flags (`F_SETFL`).
 pub fn set_flags(file: BorrowedFd<'_>, flags: u64) -> Result<i64, i32> {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     let outcome = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, flags as i32) };
     if outcome < 0 {
         Err(last_errno())
@@ -411,9 +415,9 @@ pub fn set_flags(file: BorrowedFd<'_>, flags: u64) -> Result<i64, i32> {
     }
 }
 
-/// The open-file flags.
+/// Returns the file status flags (`F_GETFL`).
 pub fn flags(file: BorrowedFd<'_>) -> Result<i64, i32> {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     let outcome = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETFL) };
     if outcome < 0 {
         Err(last_errno())
@@ -422,9 +426,9 @@ pub fn flags(file: BorrowedFd<'_>) -> Result<i64, i32> {
     }
 }
 
-/// `lseek`.
+/// Calls `lseek` and returns the new offset.
 pub fn seek(file: BorrowedFd<'_>, offset: i64, whence: u64) -> Result<i64, i32> {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     let outcome = unsafe { libc::lseek(file.as_raw_fd(), offset, whence as i32) };
     if outcome < 0 {
         Err(last_errno())

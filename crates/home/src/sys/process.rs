@@ -1,4 +1,4 @@
-//! What makes a process: forking, ending, stopping, names, limits.
+//! Process management: fork, exit, stop, process titles and resource limits.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -12,18 +12,18 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use super::object::last_errno;
 use super::signals::{self, Disposition, INFO_BYTES, only};
 
-/// Where a fork came out.
+/// The process in which a fork returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forked {
     /// In the parent, with the child's pid.
     Parent(u32),
-    /// In the child, which has this one thread.
+    /// In the child, which has only the calling thread.
     Child,
 }
 
-/// Forks as a C program does (the child may use everything of the C library).
+/// Forks through libc, so that the child may use all of libc.
 pub fn fork() -> Result<Forked, i32> {
-    // SAFETY: the C library brings its own state into order in the child; the caller makes everything of its own anew.
+    // SAFETY: libc reinitializes its state in the child, and the caller rebuilds its own.
     match unsafe { libc::fork() } {
         -1 => Err(last_errno()),
         0 => Ok(Forked::Child),
@@ -31,14 +31,14 @@ pub fn fork() -> Result<Forked, i32> {
     }
 }
 
-/// Forks with another signal for the parent, or as the caller's sibling. The C library does not know of it: the caller
-/// makes sure that no other thread is within it.
+/// Forks with a custom exit signal or as the caller's sibling. This bypasses libc, so the caller must ensure
+/// that no other thread is inside libc.
 pub fn fork_raw(exit_signal: u32, sibling: bool) -> Result<Forked, i32> {
     let mut flags = u64::from(exit_signal & 0xff);
     if sibling {
         flags |= libc::CLONE_PARENT as u64;
     }
-    // SAFETY: no stack and no memory are shared: this is `fork` with other flags.
+    // SAFETY: neither stack nor memory is shared, so this is `fork` with different flags.
     match unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) } {
         -1 => Err(last_errno()),
         0 => Ok(Forked::Child),
@@ -46,13 +46,15 @@ pub fn fork_raw(exit_signal: u32, sibling: bool) -> Result<Forked, i32> {
     }
 }
 
-/// Executes the file behind a descriptor in a process of its own, which is stopped before its first instruction; its pid. It dies with the calling thread.
+/// Executes the file `program` in a child that is stopped before its first instruction, and returns the
+/// child's pid. The child is killed when the calling thread exits.
 pub fn execute_stopped(program: RawFd) -> Option<u32> {
     const STACK_BYTES: usize = 16 << 10;
     extern "C" fn child(path: *mut libc::c_void) -> libc::c_int {
         let path = path.cast::<libc::c_char>();
         let arguments = [c"afield: a guest executes this".as_ptr(), ptr::null()];
-        // SAFETY: system calls only, with strings that live until the parent goes on, which it does when the program has been executed.
+        // SAFETY: only system calls are made. The strings stay valid because the parent is suspended until
+        // the exec.
         unsafe {
             libc::ptrace(libc::PTRACE_TRACEME, 0, 0usize, 0usize);
             libc::execve(path, arguments.as_ptr(), arguments[1..].as_ptr());
@@ -62,7 +64,8 @@ pub fn execute_stopped(program: RawFd) -> Option<u32> {
     let path = CString::new(format!("/proc/self/fd/{program}")).ok()?;
     let mut stack = vec![0u128; STACK_BYTES / size_of::<u128>()];
     let flags = libc::CLONE_VM | libc::CLONE_VFORK;
-    // SAFETY: the child has a stack of its own, and this thread waits until it uses this memory no more.
+    // SAFETY: the child has its own stack, and `CLONE_VFORK` suspends this thread while the child shares its
+    // memory.
     let pid = unsafe {
         let top = stack.as_mut_ptr().add(stack.len());
         libc::clone(child, top.cast(), flags, path.as_ptr().cast_mut().cast())
@@ -71,7 +74,7 @@ pub fn execute_stopped(program: RawFd) -> Option<u32> {
     if !reap(pid).is_some_and(|status| libc::WIFSTOPPED(status)) {
         return None;
     }
-    // SAFETY: numbers only.
+    // SAFETY: the call takes only integer arguments.
     let kept = unsafe {
         libc::ptrace(
             libc::PTRACE_SETOPTIONS,
@@ -87,29 +90,30 @@ pub fn execute_stopped(program: RawFd) -> Option<u32> {
     Some(pid)
 }
 
-/// Ends a child, and waits for its end.
+/// Kills and reaps a child, skipping any ptrace stops.
 pub fn end(pid: u32) {
-    // SAFETY: numbers only.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::kill(pid as libc::pid_t, libc::SIGKILL) };
     while reap(pid).is_some_and(|status| libc::WIFSTOPPED(status)) {}
 }
 
 /// Thread id of the caller.
 pub fn thread_id() -> i32 {
-    // SAFETY: takes nothing.
+    // SAFETY: the call takes no arguments.
     unsafe { libc::gettid() }
 }
 
-/// Exit status when afield itself has failed, as `env(1)` has it.
+/// Exit status for a failure of afield itself, following `env(1)`.
 pub const EXIT_OWN_FAILURE: u8 = 125;
 
-/// Ends the process at once, without anything that a C program does at its exit.
+/// Exits immediately with `_exit`, without running exit handlers.
 pub fn exit(code: i32) -> ! {
-    // SAFETY: does not return.
+    // SAFETY: `_exit` takes an integer and does not return.
     unsafe { libc::_exit(code) }
 }
 
-/// Dies as a wait status says: with that code, or of that signal, with or without a core dump.
+/// Terminates the process so as to reproduce a wait status: the exit code, or the signal with or without a
+/// core dump.
 pub fn die(status: i32) -> ! {
     if libc::WIFEXITED(status) {
         exit(libc::WEXITSTATUS(status));
@@ -120,7 +124,8 @@ pub fn die(status: i32) -> ! {
             rlim_cur: 0,
             rlim_max: 0,
         };
-        // SAFETY: the structure is the call's; dumping may also go to a program, which only "not dumpable" prevents.
+        // SAFETY: `none` is a valid `rlimit`. `PR_SET_DUMPABLE` is also needed, because the limit does not
+        // stop dumps to a pipe.
         unsafe {
             libc::setrlimit(libc::RLIMIT_CORE, &raw const none);
             libc::prctl(libc::PR_SET_DUMPABLE, 0);
@@ -133,19 +138,19 @@ pub fn die(status: i32) -> ! {
         let _ = signals::set_disposition(signal, Disposition::Default, 0);
         send_self(signal);
         signals::unblock(only(signal));
-        // Not reached for signals that kill. SIGKILL acts when the call returns at the latest.
+        // Not reached for fatal signals. `SIGKILL` takes effect no later than the return from the call.
     }
     exit(128 + (signal & 0x7f))
 }
 
-/// Lets a core be dumped as far as that is up to us: the guest's own limit is its node's to hold. One page is enough to count
-/// as a dump, and nobody wants the deputy's.
+/// Enables a minimal core dump if the hard limit allows it. The node enforces the guest's own limit. One page
+/// suffices to set the core flag, and the deputy's dump is discarded.
 fn raise_core_limit() {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: the structure is the calls'.
+    // SAFETY: `limit` is a valid `rlimit` for both calls.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_CORE, &raw mut limit) == 0 {
             limit.rlim_cur = limit.rlim_max.min(4096);
@@ -156,12 +161,12 @@ fn raise_core_limit() {
 
 /// Sends the calling thread a signal.
 pub fn send_self(signal: i32) {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), libc::gettid(), signal) };
 }
 
-/// Stops the process with a stop signal's default action, as far as the kernel lets it (it does not in an orphaned
-/// process group, but for `SIGSTOP`); returns when the process runs again.
+/// Stops the process with the default action of `signal`, and returns when it is continued. In an orphaned
+/// process group the kernel honours only `SIGSTOP`.
 pub fn stop(signal: i32, ignored: bool) {
     let set = only(signal);
     let _ = signals::set_disposition(signal, Disposition::Default, 0);
@@ -174,21 +179,22 @@ pub fn stop(signal: i32, ignored: bool) {
     }
 }
 
-/// Moves a child that has executed nothing to a process group of its session, or makes it the first of its own.
+/// Moves a child that has not called `execve` into a process group of its session, or into a new group if
+/// `group` equals `pid`.
 pub fn join_group(pid: u32, group: u32) {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::setpgid(pid as i32, group as i32) };
 }
 
 /// Gives a child the process group, limits and scheduling that it would have if it were forked now.
 pub fn liken_child(pid: u32) {
-    /// `struct sched_attr` of any kernel so far, and room for more.
+    /// Buffer size for `struct sched_attr`, larger than any current kernel needs.
     const SCHEDULING_BYTES: usize = 128;
-    /// Kinds of limits, so far.
+    /// Number of `RLIMIT_*` resources in current kernels.
     const LIMITS: u32 = 16;
     /// `IOPRIO_WHO_PROCESS`.
     const PROCESS: i32 = 1;
-    // SAFETY: takes nothing.
+    // SAFETY: the call takes no arguments.
     join_group(pid, unsafe { libc::getpgrp() } as u32);
     for resource in 0..LIMITS {
         if let (Ok(own), Ok(childs)) = (read_limit(0, resource), read_limit(pid, resource))
@@ -198,11 +204,11 @@ pub fn liken_child(pid: u32) {
                 rlim_cur: own.0,
                 rlim_max: own.1,
             };
-            // SAFETY: the structure is the call's, which writes nothing.
+            // SAFETY: `limit` is a valid `rlimit`, and the call only reads it.
             unsafe { libc::prlimit(pid as i32, resource, &raw const limit, ptr::null_mut()) };
         }
     }
-    // SAFETY: numbers, and memory of the size that is said.
+    // SAFETY: the arguments are integers and buffers of the stated size.
     unsafe {
         let scheduling = |pid: u32| {
             let mut attributes = [0u8; SCHEDULING_BYTES];
@@ -237,16 +243,16 @@ pub fn capabilities() -> [u64; 3] {
     })
 }
 
-/// Kills a child and waits for it, whatever its exit signal.
+/// Kills and reaps a child, regardless of its exit signal.
 pub fn kill_and_reap(pid: u32) {
-    // SAFETY: takes numbers.
+    // SAFETY: the calls take only integers and a null status pointer.
     unsafe {
         libc::kill(pid as i32, libc::SIGKILL);
         while libc::waitpid(pid as i32, ptr::null_mut(), libc::__WALL) < 0 && last_errno() == libc::EINTR {}
     }
 }
 
-/// Whether a process has ended within this time.
+/// Waits up to `limit` on the pidfd `process`, and returns whether the process has exited.
 pub fn ends_within(process: impl AsFd, limit: Duration) -> bool {
     let mut polls = [PollFd::new(&process, PollFlags::IN)];
     let limit = Timespec {
@@ -256,7 +262,7 @@ pub fn ends_within(process: impl AsFd, limit: Duration) -> bool {
     rustix::event::poll(&mut polls, Some(&limit)).is_ok_and(|count| count > 0)
 }
 
-/// Waits until a process has ended, so long at most.
+/// Waits up to `limit` for process `pid` to exit.
 pub fn await_end(pid: u32, limit: Duration) {
     let process = Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     if let Some(process) = process {
@@ -264,10 +270,10 @@ pub fn await_end(pid: u32, limit: Duration) {
     }
 }
 
-/// Whether the process has no children, and gets none of others that end.
+/// Returns whether this process has no children and is not a subreaper.
 pub fn is_childless() -> bool {
     let mut adopts = 0;
-    // SAFETY: all zero is a value of the structure, which the call fills, as the other does the number.
+    // SAFETY: all-zero is a valid `siginfo_t`, and both `info` and `adopts` are valid for writes.
     unsafe {
         let mut info: libc::siginfo_t = std::mem::zeroed();
         let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT | libc::__WALL;
@@ -278,9 +284,9 @@ pub fn is_childless() -> bool {
     }
 }
 
-/// Kills a process.
+/// Sends `signal` to process `pid`.
 pub fn kill(pid: u32, signal: i32) -> io::Result<()> {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     if unsafe { libc::kill(pid as i32, signal) } == 0 {
         Ok(())
     } else {
@@ -288,7 +294,7 @@ pub fn kill(pid: u32, signal: i32) -> io::Result<()> {
     }
 }
 
-/// Looks for children for which the process could wait right now, and leaves that to do.
+/// Peeks at a waitable child's state change without blocking or consuming it.
 fn look(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> {
     let stops = if stops {
         libc::WSTOPPED | libc::WCONTINUED
@@ -296,7 +302,7 @@ fn look(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> 
         0
     };
     let options = libc::WEXITED | stops | libc::WNOHANG | libc::WNOWAIT;
-    // SAFETY: all zero is a value of the structure, and the call fills it.
+    // SAFETY: all-zero is a valid `siginfo_t`, and `info` is valid for writes.
     unsafe {
         let mut info: libc::siginfo_t = std::mem::zeroed();
         let outcome = libc::waitid(kind, pid, &raw mut info, options);
@@ -304,19 +310,19 @@ fn look(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> 
     }
 }
 
-/// A child that has ended or, with `stops`, was stopped or continued: its pid.
+/// Returns the pid of a child that has exited or, if `stops` is set, has stopped or continued.
 pub fn waitable_child(stops: bool) -> Option<u32> {
-    // SAFETY: the information is that of a child.
+    // SAFETY: `si_pid` is valid in a `siginfo_t` from `waitid`.
     look(libc::P_ALL, 0, stops).map(|info| unsafe { info.si_pid() } as u32)
 }
 
-/// What has become of a child, as a signal tells it.
+/// Returns a child's pending state change as a `SIGCHLD` siginfo, without consuming it.
 pub fn news_of(pid: u32, stops: bool) -> Option<[u8; INFO_BYTES]> {
-    // SAFETY: the structure has this size, and was zero before the call filled it.
+    // SAFETY: the sizes match, and every byte is initialized because the structure was zeroed first.
     look(libc::P_PID, pid, stops).map(|info| unsafe { std::mem::transmute(info) })
 }
 
-/// Where the kernel believes things to be in this process: what `PR_SET_MM_MAP` wants to be told again.
+/// The kernel's `struct prctl_mm_map`. `PR_SET_MM_MAP` requires all fields, including unchanged ones.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 struct MemoryMap {
@@ -340,12 +346,12 @@ struct MemoryMap {
 #[derive(Debug)]
 pub struct Title {
     map: MemoryMap,
-    /// Start and length of the area that holds the arguments now, if it is ours.
+    /// Address and length of the mapping that holds the current arguments, if `show` allocated it.
     area: Option<(usize, usize)>,
 }
 
 impl Title {
-    /// Looks up where the arguments are. `None`: the kernel does not tell.
+    /// Reads this process's memory layout from `/proc`. Returns `None` if it is unavailable.
     pub fn of_this_process() -> Option<Self> {
         let text = crate::proc::read("self/stat").ok()?;
         // Fields are counted from 1; the second, in parentheses, may contain anything.
@@ -373,14 +379,14 @@ impl Title {
         })
     }
 
-    /// Shows these arguments (NUL after each). No other thread may change the program break meanwhile. Where the
-    /// kernel does not let it, the old ones stay.
+    /// Sets the visible command line to `arguments`, each NUL-terminated. Has no effect if the kernel
+    /// refuses. No other thread may change the program break during the call.
     pub fn show(&mut self, arguments: &[u8]) {
         if arguments.is_empty() {
             return;
         }
-        // SAFETY: new memory, which nothing else refers to, of at least the length that is copied there. The kernel checks the
-        // addresses that it is told; it only uses them to find what it shows.
+        // SAFETY: the mapping is new, unaliased and at least `length` bytes long. The kernel validates the
+        // addresses and uses them only to locate what `/proc` shows.
         unsafe {
             let length = arguments.len();
             let area = libc::mmap(
@@ -421,24 +427,24 @@ impl Title {
     }
 }
 
-/// A limit of this process, soft and hard.
+/// Returns this process's soft and hard limits for `resource`.
 pub fn limit(resource: u32) -> (u64, u64) {
     limit_of(0, resource)
 }
 
-/// A limit of a process, soft and hard; none if that cannot be said.
+/// Returns a process's soft and hard limits for `resource`, or unlimited if they cannot be read.
 pub fn limit_of(pid: u32, resource: u32) -> (u64, u64) {
     let none = (libc::RLIM_INFINITY, libc::RLIM_INFINITY);
     read_limit(pid, resource).unwrap_or(none)
 }
 
-/// The same, or an errno.
+/// Returns a process's soft and hard limits for `resource`, or an errno.
 pub fn read_limit(pid: u32, resource: u32) -> Result<(u64, u64), i32> {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: the structure is the call's; nothing is set.
+    // SAFETY: `limit` is valid for writes, and no new limit is passed.
     let result = unsafe { libc::prlimit(pid as i32, resource, ptr::null(), &raw mut limit) };
     match result {
         0 => Ok((limit.rlim_cur, limit.rlim_max)),
@@ -455,35 +461,37 @@ pub fn lower_limit(resource: u32, (soft, hard): (u64, u64)) {
         rlim_cur: soft.min(hard),
         rlim_max: hard,
     };
-    // SAFETY: the structure is the call's.
+    // SAFETY: `limit` is a valid `rlimit`.
     unsafe { libc::setrlimit(resource, &raw const limit) };
 }
 
-/// Gives an open file another number, which will outlast `execve`. Whatever had that number is closed.
+/// Duplicates `file` to descriptor `number` without close-on-exec, closing any previous file at that number.
 pub fn place(file: &OwnedFd, number: RawFd) {
-    // SAFETY: integers only; the caller places descriptors of a process that is about to execute a program.
+    // SAFETY: the call takes only integers, and the process is about to exec, so the replaced descriptor is
+    // unused.
     unsafe { libc::dup2(file.as_raw_fd(), number) };
 }
 
-/// Has a descriptor outlast `execve`.
+/// Clears a descriptor's close-on-exec flag.
 pub fn keep(file: &OwnedFd) {
     let _ = rustix::io::fcntl_setfd(file, rustix::io::FdFlags::empty());
 }
 
-/// Raises a soft limit to the hard one.
+/// Raises a soft resource limit to the hard limit.
 pub fn raise_limit(resource: u32) {
     let (_, hard) = limit(resource);
     let limit = libc::rlimit {
         rlim_cur: hard,
         rlim_max: hard,
     };
-    // SAFETY: the structure is the call's.
+    // SAFETY: `limit` is a valid `rlimit`.
     unsafe { libc::setrlimit(resource, &raw const limit) };
 }
 
-/// The file mode creation mask. It is changed for a moment: for use while the process has one thread.
+/// Returns the file mode creation mask. This changes the mask briefly, so the process must be
+/// single-threaded.
 pub fn umask() -> u32 {
-    // SAFETY: takes and gives numbers.
+    // SAFETY: `umask` takes and returns only integers.
     unsafe {
         let mask = libc::umask(0o077);
         libc::umask(mask);
@@ -493,15 +501,15 @@ pub fn umask() -> u32 {
 
 /// Sets the file mode creation mask.
 pub fn set_umask(mask: u32) {
-    // SAFETY: takes and gives numbers.
+    // SAFETY: `umask` takes and returns only integers.
     unsafe { libc::umask(mask) };
 }
 
-/// Real, effective and saved user ids, then the same for groups.
+/// Returns the real, effective and saved user ids, followed by the three group ids.
 pub fn ids() -> [u32; 6] {
     let mut ids = [0u32; 6];
     let [a, b, c, d, e, f] = &mut ids;
-    // SAFETY: six places for numbers.
+    // SAFETY: all six pointers are valid for writes.
     unsafe {
         libc::getresuid(a, b, c);
         libc::getresgid(d, e, f);
@@ -509,22 +517,22 @@ pub fn ids() -> [u32; 6] {
     ids
 }
 
-/// Whether this process has a descriptor.
+/// Returns whether `descriptor` is open in this process.
 pub fn is_open(descriptor: RawFd) -> bool {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::fcntl(descriptor, libc::F_GETFD) >= 0 }
 }
 
-/// Whether two descriptors of this process are the same open file. False if the kernel does not tell.
+/// Returns whether two descriptors share an open file description. Returns `false` if `kcmp` is unavailable.
 pub fn same_open_file(one: RawFd, other: RawFd) -> bool {
     // The agent's first thread has another descriptor table.
     let tid = thread_id();
     afield_link::sys::compare::same_open_file((tid, one as u32), (tid, other as u32))
 }
 
-/// Keeps the C library's memory small: one arena, large pieces given back at once.
+/// Tunes `malloc` for a small footprint: one arena, and large blocks are released immediately.
 pub fn frugal_memory() {
-    // SAFETY: sets numbers.
+    // SAFETY: `mallopt` takes only integer arguments.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
         libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
@@ -532,7 +540,7 @@ pub fn frugal_memory() {
     }
 }
 
-/// Closes every descriptor that is not in the ascending list.
+/// Closes every descriptor not in `keep`, which must be sorted in ascending order.
 pub fn close_all_but(keep: &[RawFd]) {
     let mut first = 0u32;
     for &descriptor in keep {
@@ -546,11 +554,11 @@ pub fn close_all_but(keep: &[RawFd]) {
 }
 
 fn close_range(first: u32, last: u32) {
-    // SAFETY: the caller says that nothing uses these.
+    // SAFETY: the caller guarantees that these descriptors are no longer used.
     unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
 }
 
-/// Executes a program with this process's environment plus `environment`; returns only if it fails.
+/// Executes a program with exactly the given arguments and environment. Returns the errno on failure.
 pub fn execute(program: &CStr, arguments: &[CString], environment: &[CString]) -> i32 {
     let list = |strings: &[CString]| -> Vec<*const libc::c_char> {
         strings
@@ -560,36 +568,37 @@ pub fn execute(program: &CStr, arguments: &[CString], environment: &[CString]) -
             .collect()
     };
     let (arguments, environment) = (list(arguments), list(environment));
-    // SAFETY: both lists end with NULL and their strings with NUL.
+    // SAFETY: both lists are NULL-terminated and their strings NUL-terminated.
     unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
     last_errno()
 }
 
-/// A session of its own, without a terminal.
+/// Starts a new session without a controlling terminal (`setsid`).
 pub fn new_session() {
-    // SAFETY: takes nothing.
+    // SAFETY: the call takes no arguments.
     unsafe { libc::setsid() };
 }
 
-/// Dispositions and mask as a program should find them.
+/// Resets all signal dispositions to their defaults and clears the signal mask.
 pub fn default_signals() {
     for signal in 1..=64 {
-        // SIGKILL, SIGSTOP and the C library's own are refused; all the better.
+        // Fails harmlessly for `SIGKILL`, `SIGSTOP` and libc's internal signals.
         let _ = signals::set_disposition(signal, Disposition::Default, 0);
     }
     signals::set_blocked(0);
 }
 
-/// The caller gets this signal when the thread that made it ends; 0: none.
+/// Sets the signal that the caller receives when its parent thread exits. 0 disables it.
 pub fn end_with_parent(signal: i32) {
-    // SAFETY: takes numbers.
+    // SAFETY: the call takes only integer arguments.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) };
 }
 
-/// Sets an identity with the C library's wrappers, which take all threads along. `None`: not such a call.
+/// Executes a credential-changing call through libc, which applies it to all threads. Returns `None` if
+/// `number` is not such a call.
 pub fn set_identity(number: i64, arguments: &[u64; 6], groups: &[u8]) -> Option<i64> {
     let [a, b, c] = [arguments[0] as u32, arguments[1] as u32, arguments[2] as u32];
-    // SAFETY: numbers, and a list of as many groups as is said.
+    // SAFETY: the arguments are integers, or a group list with its true length.
     let outcome = unsafe {
         match number {
             libc::SYS_setuid => libc::setuid(a),
@@ -614,23 +623,24 @@ pub fn set_identity(number: i64, arguments: &[u64; 6], groups: &[u8]) -> Option<
     Some(if outcome == 0 { 0 } else { -i64::from(last_errno()) })
 }
 
-/// Takes a descriptor over by its number.
+/// Takes ownership of a raw descriptor.
 ///
-/// The caller says that it is open and nobody else's: one that the process was started with, or one that the owner which
-/// the parent's memory knows cannot close any more because this is a fork.
+/// The descriptor must be open and have no other owner. Either the process inherited it at startup, or this
+/// is a forked child in which the parent's owning value is never dropped.
 pub fn adopt(descriptor: RawFd) -> OwnedFd {
     debug_assert!(descriptor >= 0);
-    // SAFETY: as above.
+    // SAFETY: the caller guarantees that the descriptor is open and unowned.
     unsafe { OwnedFd::from_raw_fd(descriptor) }
 }
 
-/// The environment as the process was given it.
+/// Returns a copy of the process's raw environment.
 pub fn environment() -> Vec<CString> {
     unsafe extern "C" {
         static environ: *const *const libc::c_char;
     }
     let mut strings = Vec::new();
-    // SAFETY: a list of strings that ends with NULL, which nobody changes while the process has one thread.
+    // SAFETY: `environ` is a NULL-terminated list of strings, and cannot change while the process is
+    // single-threaded.
     unsafe {
         let mut place = environ;
         while !place.is_null() && !(*place).is_null() {
@@ -648,10 +658,10 @@ pub fn only_descriptors(targets: &[RawFd]) {
     keep.sort_unstable();
     keep.dedup();
     close_all_but(&keep);
-    // One after the other, since there may be room for no more.
+    // Move one descriptor at a time, since the limit may not allow more copies.
     for index in 0..places.len() {
         let number = index as RawFd;
-        // SAFETY: for a process of one thread that is about to execute another program: nothing uses what is replaced.
+        // SAFETY: the process is single-threaded and about to exec, so the replaced descriptors are unused.
         unsafe {
             if places[index] == number {
                 libc::fcntl(number, libc::F_SETFD, 0);
@@ -671,11 +681,11 @@ pub fn only_descriptors(targets: &[RawFd]) {
     close_range(targets.len() as u32, u32::MAX);
 }
 
-/// Waits for a child, whatever its exit signal; its wait status.
+/// Waits for a child regardless of its exit signal, and returns its wait status.
 pub fn reap(pid: u32) -> Option<i32> {
     let mut status = 0;
     loop {
-        // SAFETY: the status is the call's.
+        // SAFETY: `status` is valid for writes.
         let outcome = unsafe { libc::waitpid(pid as i32, &raw mut status, libc::__WALL) };
         if outcome >= 0 {
             return Some(status);
@@ -686,8 +696,8 @@ pub fn reap(pid: u32) -> Option<i32> {
     }
 }
 
-/// Borrows a descriptor by its number, for as long as nobody closes it.
+/// Borrows a raw descriptor, which must stay open while the result is in use.
 pub fn borrow<'a>(descriptor: RawFd) -> BorrowedFd<'a> {
-    // SAFETY: for descriptors that the process was started with, which stay open while they are looked at.
+    // SAFETY: callers pass descriptors, such as inherited ones, that stay open during the borrow.
     unsafe { BorrowedFd::borrow_raw(descriptor) }
 }

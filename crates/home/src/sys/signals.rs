@@ -1,4 +1,4 @@
-//! Signals of a deputy: masks, dispositions, and the descriptor by which they are taken.
+//! Signal primitives for deputies: masks, dispositions and `signalfd`.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -10,21 +10,21 @@ pub use afield_abi::siginfo::INFO_BYTES;
 /// A set of signals, bit `n - 1` for signal `n`.
 pub type Set = u64;
 
-/// The set with just this signal.
+/// Returns the set containing only `signal`.
 pub const fn only(signal: i32) -> Set {
     1 << (signal - 1)
 }
 
-/// The two signals below the real-time range that are the C library's and [`super::interrupt`]'s: never blocked.
+/// Signals 32 and 33, reserved by libc and [`super::interrupt`]. They are never blocked.
 const INTERNAL: Set = 0b11 << 31;
 
-/// What a deputy blocks: all that can be.
+/// All signals except the two reserved by libc. A deputy blocks this set.
 pub const ALL: Set = !INTERNAL;
 
 fn mask_call(how: i32, set: Option<Set>) -> Set {
     let mut old: Set = 0;
     let new = set.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: both point to sets of the kernel's size, or nowhere.
+    // SAFETY: each pointer is null or points to a set of the kernel's size.
     unsafe { libc::syscall(libc::SYS_rt_sigprocmask, how, new, &raw mut old, 8usize) };
     old
 }
@@ -34,28 +34,28 @@ pub fn blocked() -> Set {
     mask_call(libc::SIG_BLOCK, None)
 }
 
-/// Sets the calling thread's mask; gives the old one. Threads made later inherit it.
+/// Sets the calling thread's signal mask and returns the old one. Threads created later inherit it.
 pub fn set_blocked(set: Set) -> Set {
     mask_call(libc::SIG_SETMASK, Some(set))
 }
 
-/// Unblocks for the calling thread; gives the old mask.
+/// Unblocks `set` in the calling thread and returns the old mask.
 pub fn unblock(set: Set) -> Set {
     mask_call(libc::SIG_UNBLOCK, Some(set))
 }
 
-/// What becomes of a signal.
+/// The action taken when a signal is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disposition {
-    /// Default.
+    /// Take the default action (`SIG_DFL`).
     Default,
-    /// Ignored.
+    /// Ignore the signal (`SIG_IGN`).
     Ignore,
-    /// The handler that keeps the signal for [`take_caught`].
+    /// Run a handler that records the signal for [`take_caught`].
     Catch,
 }
 
-/// Sets what becomes of a signal; of `flags` the kernel looks at `SA_NOCLDWAIT` and `SA_NOCLDSTOP` here.
+/// Sets a signal's disposition. The relevant `flags` are `SA_NOCLDWAIT` and `SA_NOCLDSTOP`.
 pub fn set_disposition(signal: i32, disposition: Disposition, flags: i32) -> io::Result<()> {
     let handler = match disposition {
         Disposition::Default => libc::SIG_DFL,
@@ -63,7 +63,7 @@ pub fn set_disposition(signal: i32, disposition: Disposition, flags: i32) -> io:
         Disposition::Catch => on_caught as *const () as usize,
     };
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();
-    // SAFETY: all zero is a value of it; `on_caught` has the type of a handler with `SA_SIGINFO`.
+    // SAFETY: all-zero is a valid `sigaction`, and `on_caught` has the signature of an `SA_SIGINFO` handler.
     let result = unsafe {
         let pointer = action.as_mut_ptr();
         (*pointer).sa_sigaction = handler;
@@ -83,7 +83,7 @@ pub fn ignored() -> Set {
     let mut set = 0;
     for signal in 1..=64 {
         let mut action = [0u64; 4];
-        // SAFETY: asks only; the kernel's structure has 32 bytes.
+        // SAFETY: this only queries, and `action` fits the kernel's 32-byte structure.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_rt_sigaction,
@@ -108,29 +108,30 @@ extern "C" fn on_caught(signal: i32, _info: *mut libc::siginfo_t, _context: *mut
     CATCHES.fetch_add(1, Ordering::SeqCst);
 }
 
-/// How many signals were caught so far.
+/// Returns the total number of signals caught by the handler.
 pub fn catches() -> u64 {
     CATCHES.load(Ordering::SeqCst)
 }
 
-/// Whether signals were caught since they were taken last.
+/// Returns whether any signal was caught since the last `take_caught`.
 pub fn have_caught() -> bool {
     CAUGHT.load(Ordering::SeqCst) != 0
 }
 
-/// Takes the signals that were caught since the last time.
+/// Returns and clears the set of signals caught by the handler.
 pub fn take_caught() -> Set {
     CAUGHT.swap(0, Ordering::SeqCst)
 }
 
-/// Waits until something can be read, or a signal outside of `mask` has been taken.
+/// Waits until `file` is readable or a signal not in `mask` is delivered.
 pub fn wait_readable(file: BorrowedFd<'_>, mask: Set) {
     let mut poll = libc::pollfd {
         fd: file.as_raw_fd(),
         events: libc::POLLIN,
         revents: 0,
     };
-    // SAFETY: one pollfd and a mask of the kernel's size, alive during the call. (The C library's function has a larger mask.)
+    // SAFETY: the pollfd and the kernel-sized mask outlive the call. libc's wrapper would expect a larger
+    // mask.
     unsafe {
         libc::syscall(
             libc::SYS_ppoll,
@@ -143,14 +144,14 @@ pub fn wait_readable(file: BorrowedFd<'_>, mask: Set) {
     };
 }
 
-/// A descriptor that gives these signals; close-on-exec, never waits.
+/// Creates a non-blocking, close-on-exec `signalfd` for `set`.
 pub fn descriptor(set: Set) -> io::Result<OwnedFd> {
     afield_link::sys::signal_descriptor(set)
 }
 
-/// Changes what a descriptor gives.
+/// Changes the signal set of a `signalfd`.
 pub fn set_descriptor(descriptor: BorrowedFd<'_>, set: Set) {
-    // SAFETY: the set is of the kernel's size, the descriptor one of signals.
+    // SAFETY: `set` has the kernel's size, and `descriptor` is a `signalfd`.
     unsafe {
         libc::syscall(
             libc::SYS_signalfd4,
@@ -162,14 +163,14 @@ pub fn set_descriptor(descriptor: BorrowedFd<'_>, set: Set) {
     };
 }
 
-/// Takes one signal of the set if it is pending for this thread (those sent to the thread come first).
+/// Dequeues one pending signal in `set` without blocking. Thread-directed signals come first.
 pub fn take_pending(set: Set) -> Option<[u8; INFO_BYTES]> {
     let mut info = [0u8; INFO_BYTES];
     let timeout = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: set and information have the kernel's sizes.
+    // SAFETY: `set` and `info` have the sizes that the kernel expects.
     let result = unsafe {
         libc::syscall(
             libc::SYS_rt_sigtimedwait,
@@ -182,16 +183,17 @@ pub fn take_pending(set: Set) -> Option<[u8; INFO_BYTES]> {
     (result > 0).then_some(info)
 }
 
-/// Lets a process trace this one where only ancestors may (Yama).
+/// Allows process `pid` to trace this process where Yama restricts tracing to ancestors.
 pub fn allow_tracer(pid: u32) {
-    // SAFETY: takes numbers. Where nothing is restricted the kernel knows no such option.
+    // SAFETY: the call takes only integers. Without Yama it fails harmlessly.
     unsafe { libc::prctl(libc::PR_SET_PTRACER, pid as libc::c_ulong, 0, 0, 0) };
 }
 
-/// Sends the calling process the signal that it gets when its parent ends, if it has asked for one, as the kernel does.
+/// Sends the calling process its parent-death signal, if one is set, with the siginfo that the kernel would
+/// use.
 pub fn tell_of_parents_end() -> io::Result<()> {
     let mut signal = 0i32;
-    // SAFETY: the call stores one number.
+    // SAFETY: the call writes one integer to `signal`.
     if unsafe { libc::prctl(libc::PR_GET_PDEATHSIG, &raw mut signal) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -201,7 +203,8 @@ pub fn tell_of_parents_end() -> io::Result<()> {
     let mut info = [0u8; INFO_BYTES];
     info[..4].copy_from_slice(&signal.to_le_bytes());
     info[8..12].copy_from_slice(&libc::SI_USER.to_le_bytes());
-    // SAFETY: these calls take nothing and cannot fail, and the last one takes a signal's information, of the kernel's size.
+    // SAFETY: the id getters take no arguments and cannot fail, and `info` has the size of the kernel's
+    // siginfo.
     let result = unsafe {
         info[16..20].copy_from_slice(&libc::getppid().to_le_bytes());
         info[20..24].copy_from_slice(&libc::getuid().to_le_bytes());
@@ -219,7 +222,7 @@ mod tests {
 
     #[test]
     fn information_is_kept() {
-        // A thread's own signal, so that other tests' threads do not see it.
+        // Use a thread-directed signal, so that other tests' threads do not see it.
         let signal = libc::SIGRTMIN() + 3;
         let old = set_blocked(blocked() | only(signal));
         let mut sent = [0u8; INFO_BYTES];

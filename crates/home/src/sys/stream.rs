@@ -1,9 +1,9 @@
-//! Looking at, reading and writing a connection without waiting, for who does so in a guest's name: of TCP, and of UNIX sockets.
+//! Non-blocking inspection, reading and writing of TCP and Unix connections on behalf of a guest.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Of `include/uapi/asm-generic/socket.h` and `linux/sock_diag.h`.
+/// Constants from `include/uapi/asm-generic/socket.h` and `linux/sock_diag.h`.
 const SO_MEMINFO: i32 = 55;
 const MEMINFO_COUNT: usize = 9;
 const MEMINFO_RMEM_ALLOC: usize = 0;
@@ -17,7 +17,7 @@ fn outcome(count: isize) -> Result<usize, i32> {
 
 fn option<T: Copy>(socket: BorrowedFd<'_>, level: i32, name: i32, value: &mut T) -> Result<usize, i32> {
     let mut length = size_of::<T>() as libc::socklen_t;
-    // SAFETY: a live value of plain bytes and its size; the kernel writes no more than that.
+    // SAFETY: `value` is plain data of `length` bytes, and the kernel writes no more than that.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -30,28 +30,28 @@ fn option<T: Copy>(socket: BorrowedFd<'_>, level: i32, name: i32, value: &mut T)
     outcome(result as isize).map(|_| length as usize)
 }
 
-/// Bytes of the kernel's memory that the connection can take before it is no longer ready to be written.
+/// Returns the bytes of send buffer memory that can be filled before the socket stops polling as writable.
 pub fn room(socket: BorrowedFd<'_>) -> u64 {
     let mut info = [0u32; MEMINFO_COUNT];
     match option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info) {
-        // `sk_stream_is_writeable` wants a third of all to be free.
+        // `sk_stream_is_writeable` requires a third of the buffer to be free.
         Ok(_) => (u64::from(info[MEMINFO_SNDBUF]) * 2 / 3).saturating_sub(info[MEMINFO_WMEM_QUEUED].into()),
         Err(_) => 0,
     }
 }
 
-/// How much has come and has not been taken.
+/// Returns the number of received but unread bytes.
 ///
 /// # Errors
-/// The errno.
+/// Returns the errno of `FIONREAD`.
 pub fn waiting(socket: BorrowedFd<'_>) -> Result<usize, i32> {
     let count = rustix::io::ioctl_fionread(socket).map_err(rustix::io::Errno::raw_os_error)?;
     usize::try_from(count).map_err(|_| libc::EIO)
 }
 
-/// Makes room for what a reader who is far away leaves waiting, up to `most` bytes, if more than half of the room there is is taken. Home's
-/// kernel does so by itself for readers who take what comes: it measures how long that takes from the other end of the connection, which is
-/// near.
+/// Grows the receive buffer to hold up to `most` bytes if it is more than half full, because a distant guest
+/// leaves data queued for longer. The kernel's autotuning does not cover this: it measures the round trip to
+/// the nearby peer, not to the guest.
 pub fn grow(socket: BorrowedFd<'_>, most: usize) {
     let mut info = [0u32; MEMINFO_COUNT];
     if option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info).is_err() {
@@ -61,10 +61,11 @@ pub fn grow(socket: BorrowedFd<'_>, most: usize) {
     if taken <= room / 2 || room as usize >= 2 * most {
         return;
     }
-    // Wanting so much at once makes room for twice of it, but where it has been fixed. It is wanted for this moment only, in which
-    // nobody reads: guests ask the agent first, and what others have is not told of.
+    // Raising `SO_RCVLOWAT` grows the buffer to twice that value, unless its size is locked. No reader sees
+    // the brief change: guests go through the agent, and sockets shared with other processes are not read
+    // ahead.
     for wanted in [(room as usize).min(most) as i32, 1] {
-        // SAFETY: reads the value.
+        // SAFETY: the call only reads `wanted`, whose size is given.
         let result = unsafe {
             libc::setsockopt(
                 socket.as_raw_fd(),
@@ -80,7 +81,8 @@ pub fn grow(socket: BorrowedFd<'_>, most: usize) {
     }
 }
 
-/// Whether its bytes are what comes and goes, and its readiness speaks of single ones.
+/// Returns whether the socket is a plain byte stream, without an upper-layer protocol, low-water marks or a
+/// peek offset.
 pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
     let number = |level, name, default| {
         let mut value = 0i32;
@@ -89,47 +91,47 @@ pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
     let mut protocol = [0u8; 16];
     let upper = option(socket, libc::SOL_TCP, libc::TCP_ULP, &mut protocol).unwrap_or(0);
     number(libc::SOL_SOCKET, libc::SO_RCVLOWAT, 1) <= 1
-        // Looking at what has come would move the place where the guest looks.
+        // Our peeks would advance the guest's peek offset.
         && number(libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1) < 0
-        // Unset it is 0, or all ones.
+        // The unset value is 0 or all ones.
         && matches!(number(libc::SOL_TCP, libc::TCP_NOTSENT_LOWAT, 0), 0 | -1)
         && (upper == 0 || protocol[0] == 0)
 }
 
-/// What has happened on a connection so far, to be compared: what was received, its state, what it is ready for.
+/// A snapshot of a connection for detecting changes: bytes received, TCP state and readiness.
 pub type Course = (u64, u8, u16);
 
-/// The connection's course so far.
+/// Returns a snapshot of the connection's progress, combined with the readiness bits `ready`.
 pub fn course(socket: BorrowedFd<'_>, ready: u16) -> Course {
-    // Of a UNIX socket the kernel only says what waits.
+    // For a Unix socket the kernel reports only the unread bytes.
     let (received, state) = progress(socket).unwrap_or_else(|_| (waiting(socket).unwrap_or(0) as u64, 0));
     (received, state, ready)
 }
 
-/// How much has come on the connection since it was made, and its state.
+/// Returns the total bytes received on a TCP connection, and its state.
 fn progress(socket: BorrowedFd<'_>) -> Result<(u64, u8), i32> {
-    /// Of `struct tcp_info`: `tcpi_state` and `tcpi_bytes_received`.
+    /// Offsets of `tcpi_state` and `tcpi_bytes_received` in `struct tcp_info`.
     const STATE: usize = 0;
     const RECEIVED: usize = 128;
     let mut info = [0u8; RECEIVED + 8];
-    // An older kernel fills less.
+    // Older kernels return a shorter structure.
     option(socket, libc::SOL_TCP, libc::TCP_INFO, &mut info)?;
     let received = info[RECEIVED..].first_chunk().copied().unwrap_or_default();
     Ok((u64::from_ne_bytes(received), info[STATE]))
 }
 
-/// How much has come on the connection since it was made. The end counts, too.
+/// Returns the total bytes received on a TCP connection. A FIN counts as one byte.
 ///
 /// # Errors
-/// The errno.
+/// Returns the errno of `getsockopt`.
 pub fn received(socket: BorrowedFd<'_>) -> Result<u64, i32> {
     progress(socket).map(|(received, _)| received)
 }
 
-/// How much of that has been taken so far, if nobody takes anything now.
+/// Returns the total bytes read from a TCP connection so far, assuming no concurrent reader.
 ///
 /// # Errors
-/// The errno; `EAGAIN` if it comes too fast to tell.
+/// Returns the errno, or `EAGAIN` if data arrives too fast for a consistent sample.
 pub fn taken(socket: BorrowedFd<'_>) -> Result<u64, i32> {
     const LOOKS: usize = 64;
     let mut before = received(socket)?;
@@ -144,48 +146,50 @@ pub fn taken(socket: BorrowedFd<'_>) -> Result<u64, i32> {
     Err(libc::EAGAIN)
 }
 
-/// Whether neither end has shut it.
+/// Returns whether a TCP connection is established and not shut down by either end.
 pub fn is_whole(socket: BorrowedFd<'_>) -> bool {
     const TCP_ESTABLISHED: u8 = 1;
     let mut state = 0u8;
     option(socket, libc::SOL_TCP, libc::TCP_INFO, &mut state).is_ok() && state == TCP_ESTABLISHED
 }
 
-/// Copies what has come, without taking it: nothing at the end.
+/// Copies received data without consuming it. Returns 0 at end of stream.
 ///
 /// # Errors
-/// The errno; `EAGAIN` if there is nothing.
+/// Returns the errno, which is `EAGAIN` if no data is available.
 pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
-    // SAFETY: the kernel writes no more than the room's length there.
+    // SAFETY: the kernel writes at most `room.len()` bytes to `room`.
     outcome(unsafe { libc::recv(socket.as_raw_fd(), room.as_mut_ptr().cast(), room.len(), flags) })
 }
 
-/// Takes bytes that have come, without copying them.
+/// Discards up to `count` received bytes from a TCP socket without copying them.
 ///
 /// # Errors
-/// The errno.
+/// Returns the errno of `recv`.
 pub fn consume(socket: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
     let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT;
     let nowhere = std::ptr::dangling_mut();
-    // SAFETY: TCP writes nothing with this flag, as tcp(7) says, and `is_plain` has seen that it is TCP alone.
+    // SAFETY: with `MSG_TRUNC`, TCP does not write to the buffer (see tcp(7)), and `is_plain` has ruled out
+    // an upper-layer protocol.
     outcome(unsafe { libc::recv(socket.as_raw_fd(), nowhere, count, flags) })
 }
 
-/// The same of a UNIX socket: more than bytes (descriptors, credentials) is `EPROTO`.
+/// Copies received data from a Unix socket without consuming it.
 ///
 /// # Errors
-/// The errno; `EAGAIN` if there is nothing.
+/// Returns the errno: `EAGAIN` if no data is available, or `EPROTO` if descriptors or credentials are
+/// attached.
 pub fn peek_bytes(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
     let mut part = libc::iovec {
         iov_base: room.as_mut_ptr().cast(),
         iov_len: room.len(),
     };
-    // SAFETY: every field is a number or a pointer, for which zero says that there is none.
+    // SAFETY: every field is an integer or a pointer, so all-zero is valid.
     let mut head: libc::msghdr = unsafe { std::mem::zeroed() };
     head.msg_iov = &raw mut part;
     head.msg_iovlen = 1;
-    // SAFETY: the kernel writes no more than the room's length there, and there is no room for anything else.
+    // SAFETY: the kernel writes at most `room.len()` bytes to `room`, and no other buffer is given.
     let count = unsafe {
         libc::recvmsg(
             socket.as_raw_fd(),
@@ -199,17 +203,17 @@ pub fn peek_bytes(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32>
     }
 }
 
-/// Takes bytes that have come at a UNIX socket.
+/// Reads and discards up to `count` bytes from a Unix socket.
 ///
 /// # Errors
-/// The errno.
+/// Returns the errno of `recv`.
 pub fn take_bytes(socket: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
     const PIECE_BYTES: usize = 64 << 10;
     let mut piece = vec![0; count.min(PIECE_BYTES)];
     let mut taken = 0;
     while taken < count {
         let wanted = piece.len().min(count - taken);
-        // SAFETY: the kernel writes no more than is wanted, for which there is room.
+        // SAFETY: the kernel writes at most `wanted` bytes, which fit in `piece`.
         let some = unsafe {
             libc::recv(
                 socket.as_raw_fd(),
@@ -226,21 +230,22 @@ pub fn take_bytes(socket: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
     Ok(taken)
 }
 
-/// Writes without waiting, and without a signal.
+/// Sends data without blocking or raising `SIGPIPE`.
 ///
 /// # Errors
-/// The errno.
+/// Returns the errno of `send`.
 pub fn append(socket: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
-    // SAFETY: reads the data.
+    // SAFETY: the call only reads `data`, within its length.
     outcome(unsafe { libc::send(socket.as_raw_fd(), data.as_ptr().cast(), data.len(), flags) })
 }
 
-/// Whether there is something that a UNIX socket's peer has not read.
+/// Returns whether a Unix socket has sent data that its peer has not read.
 pub fn has_unread(socket: BorrowedFd<'_>) -> bool {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the command writes an integer there, and the descriptor is open.
+    // SAFETY: the command writes one integer to `bytes`, and the descriptor is open.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
-    // When the peer has read a packet the kernel first wakes us, and then takes off the last byte that it counts for it. Each one counts for hundreds.
+    // When the peer reads a packet, the kernel wakes us before releasing the last byte charged for it. An
+    // unread packet is charged hundreds of bytes.
     result != 0 || bytes > 1
 }

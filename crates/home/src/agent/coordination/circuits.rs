@@ -1,15 +1,19 @@
-//! Circuits: mailboxes whose messages bypass home for a while ([`afield_coordination::circuits`]).
+//! Circuits: mailboxes whose messages temporarily bypass home ([`afield_coordination::circuits`]).
 //!
-//! Only two guests may use such a mailbox, on one node or on two that reach each other ([`ways`](super::ways)). The *front* writes messages, the *back* reads them.
+//! The mailbox must be used by exactly two guests, either on one node or on two nodes with a direct
+//! connection ([`ways`](super::ways)). The *front* client writes messages and the *back* client reads them.
 //!
-//! After some messages home lends both connections to the guests' nodes. The front's goes first. The back's follows when no message is under way and the back has acknowledged all that it has
-//! read. The hub meanwhile sees a front that says nothing and a back that waits for a message.
+//! After a few messages, home delegates ("lends") both clients' connections to their nodes. The writer's is
+//! delegated first. The reader's follows once no message is in flight and the reader has acknowledged
+//! everything it has read. Meanwhile the hub sees an idle writer and a reader waiting for a message.
 //!
-//! A third client that uses the mailbox waits until both nodes have returned their connections, and so does the end of the front or back. Messages that were not read yet are then delivered as if
-//! they had come by the front's connection.
+//! Requests from a third client, and the disconnection of the writer or reader, are deferred until both nodes
+//! have returned the connections. Unread messages are then delivered as if they had arrived on the writer's
+//! connection.
 //!
-//! Home waits for an unreachable node as long as its session lasts, but for the back's node no longer than a receiver's lease. After that it closes the back's connection, since nobody knows
-//! what the back has read.
+//! Home waits for an unreachable node for as long as its session lasts, but for the reader's node no longer
+//! than a receiver's lease. It then closes the reader's connection, because it cannot know which messages
+//! were read.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -34,51 +38,55 @@ use super::mail_sockets::file_of;
 use super::ways::Ways;
 use super::{Service, is_down};
 
-/// Messages after which a mailbox is lent. The count doubles with each return, unless a program has moved.
+/// Number of messages after which a mailbox is delegated to the nodes. The threshold doubles after each
+/// recall, unless a client has migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
-/// Longest wait until the back's connection can be lent, and then until its node has it.
+/// Timeout for each of two setup steps: until the reader's connection can be delegated, and until its node
+/// confirms.
 const BEGINNING_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Most marks that wait for one node.
+/// Maximum number of ordering marks queued for one node.
 const MARKS_MAX: usize = 4096;
 
-/// A node's message about a lent connection, or about its way to another node.
+/// A node's message about a delegated mailbox connection or a node-to-node connection.
 #[derive(Debug)]
 pub(in super::super) struct CircuitMessage {
-    /// The node's session.
+    /// Number of the sending node's session.
     pub session: u64,
-    /// The connection: twice its circuit's number, plus one for the back's. Or the number of the way.
+    /// The circuit endpoint (twice the circuit number, plus one for the reader), or the number of a
+    /// node-to-node connection.
     pub end: u64,
     pub event: CircuitEvent,
 }
 
 #[derive(Debug)]
 pub(in super::super) enum CircuitEvent {
-    /// The node has the connection: nothing more comes by it.
+    /// The node has taken over the mailbox connection; no more messages reach home on it.
     Lent,
-    /// The node cannot keep it.
+    /// The node can no longer serve the mailbox connection and requests a recall.
     GivesUp,
-    /// Its client has read a message of so many bytes.
+    /// The guest has read a message of this many bytes.
     Passed(u32),
-    /// The node has returned it, with this encoded [`Returned`].
+    /// The node has returned the mailbox connection, with its state as an encoded [`Returned`].
     Returned(Vec<u8>),
-    /// The node at the other end of the way is to get this mark.
+    /// An ordering mark to relay to the peer of a node-to-node connection.
     Mark(u64),
-    /// The way is broken.
+    /// The node-to-node connection was lost.
     Parted,
-    /// The nodes have connected, or why they have not.
+    /// The result of connecting two nodes to each other.
     Joined(Result<(), String>),
 }
 
-/// A message to a node.
+/// A deferred call that sends a message to a node.
 type Order = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
 
-/// Orders for one session, which a thread sends: its link may have no room, and other nodes do not wait for that.
+/// Outgoing messages for one session. A dedicated thread sends them, so that a congested link does not delay
+/// other nodes.
 struct Orders {
     session: Weak<Session>,
     queue: Sender<Order>,
-    /// How many marks are among them. There are few other orders for each circuit.
+    /// Number of queued ordering marks. Other messages need no limit, as there are only a few per circuit.
     marks: Arc<AtomicUsize>,
 }
 
@@ -87,7 +95,7 @@ impl Orders {
         let (queue, orders) = channel::<Order>();
         let receiver = Weak::clone(session);
         let work = move || orders.into_iter().for_each(|order| send(&receiver, order));
-        // If that fails, the queue is closed.
+        // If the thread cannot be spawned, the queue is closed.
         let _ = std::thread::Builder::new().spawn(work);
         Self {
             session: Weak::clone(session),
@@ -105,21 +113,21 @@ impl Orders {
 }
 
 fn send(session: &Weak<Session>, order: Order) {
-    // An error means that the link has ended. Then the session is over, for which `advance_circuits` looks.
+    // An error means that the link, and so the session, has ended. `advance_circuits` detects that.
     let _ = session.upgrade().map(|session| order(&session));
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The front's node was sent its connection.
+    /// The writer's connection has been offered to its node.
     Beginning,
-    /// The front's node has its connection. The back's is sent when no message is under way.
+    /// The writer's node has taken over its connection. The reader's follows once no message is in flight.
     Front(Instant),
-    /// The back's node was sent its connection.
+    /// The reader's connection has been offered to its node.
     Back(Instant),
-    /// Both nodes have their connections.
+    /// Both nodes have taken over their mailbox connections.
     Both,
-    /// Both nodes are to return them.
+    /// Both mailbox connections are being recalled.
     Ending(Instant),
 }
 
@@ -136,25 +144,25 @@ struct Circuit {
     mailbox: Arc<str>,
     is_call: bool,
     stage: Stage,
-    /// The number of the way between the nodes, 0 if they are the same.
+    /// Number of the node-to-node connection; 0 if both guests are on the same node.
     way: u64,
-    /// The front and the back.
+    /// The writer's and the reader's endpoint.
     ends: [Lent; 2],
 }
 
-/// The circuits of all nodes.
+/// All circuits, that is, mailboxes currently delegated to nodes.
 #[derive(Default)]
 pub(super) struct Circuits {
     ways: Ways,
     all: Vec<Circuit>,
     last: u64,
-    /// Clients that wait for connections to be returned.
+    /// Clients blocked until delegated connections are returned.
     waiting: HashSet<u64>,
     orders: RefCell<Vec<Orders>>,
 }
 
 impl Circuits {
-    /// Uses the queue of orders for a session.
+    /// Calls `add` with a session's outgoing queue, creating the queue if necessary.
     fn with_orders(&self, session: &Weak<Session>, add: impl FnOnce(&Orders)) {
         let mut all = self.orders.borrow_mut();
         all.retain(|orders| orders.session.strong_count() > 0);
@@ -174,7 +182,8 @@ impl Circuits {
         self.with_orders(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Passes on the mark of a node at the other end of a way. One that sends them faster than they are taken loses some, and with them its own messages.
+    /// Relays an ordering mark from a peer node. A node that sends marks faster than they drain loses some,
+    /// and with them its own messages.
     fn mark(&self, session: &Weak<Session>, way: u64, mark: u64) {
         self.with_orders(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -189,12 +198,12 @@ impl Circuits {
         });
     }
 
-    /// Whether this mailbox is lent, or on its way there or back.
+    /// Returns whether a mailbox is delegated, being delegated or being recalled.
     fn has(&self, mailbox: &str) -> bool {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
 
-    /// Has nodes give back the circuits that `is_it` chooses. False if there are none.
+    /// Recalls the circuits that match `is_it` from their nodes. Returns `false` if none matches.
     fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
         let mut is_any = false;
         for place in 0..self.all.len() {
@@ -215,7 +224,8 @@ impl Circuits {
         is_any
     }
 
-    /// Whether what a client says concerns a mailbox that is lent: then it waits until the mailbox is returned.
+    /// Returns whether a client's request must wait because it concerns a delegated mailbox, and recalls the
+    /// mailbox if so.
     pub fn keeps_waiting(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
@@ -241,12 +251,13 @@ impl Circuits {
         waits
     }
 
-    /// Has a client's connection returned if it is lent; whether it is.
+    /// Recalls a client's connection if it is delegated to a node. Returns whether it is.
     pub fn recall_of(&mut self, client: u64) -> bool {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// The same for a client that has hung up: its end waits for the return.
+    /// Recalls the connection of a client that has hung up. Returns `true` if closing the client must wait
+    /// for the recall.
     pub fn keeps(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -257,11 +268,11 @@ impl Circuits {
 }
 
 impl Service {
-    /// Lends the mailbox of a client that has read a message, if that is worth while.
+    /// Delegates the mailbox of a client that has just read a message to the nodes, if worthwhile.
     pub(super) fn lend(&mut self, back: u64) -> Option<()> {
         let client = self.clients.get_mut(&back)?;
         let is_due = client.messages >= client.messages_min;
-        // This looks through all clients, so not for each message.
+        // The code below scans all clients, so do not run it for every message.
         if !is_due && client.messages % MESSAGES_MIN != 0 {
             return None;
         }
@@ -269,7 +280,7 @@ impl Service {
             client.messages_min = client.messages + client.messages / 4 + MESSAGES_MIN;
         }
         let (mailbox, role, pid) = (client.mailbox.clone()?, client.role, client.pid);
-        // Until the back is lent as well, its messages still pass here.
+        // Messages still pass through here until the reader's connection is delegated too.
         if self.circuits.has(&mailbox) {
             return None;
         }
@@ -290,7 +301,7 @@ impl Service {
         let sessions = agent.sessions();
         let of = |pid| sessions.iter().find(|session| session.deputy(pid).is_some());
         let (near, far) = (of(other.pid)?, of(pid)?);
-        // The mailbox was returned because of the move, not because others use it.
+        // After a migration, ignore the threshold: the recall was not caused by other clients.
         let has_moved = other.has_moved_to(near) || self.clients.get(&back)?.has_moved_to(far);
         if !is_due && !has_moved {
             return None;
@@ -328,7 +339,7 @@ impl Service {
         Some(())
     }
 
-    /// Lends one connection of a circuit to its node.
+    /// Delegates one connection of a circuit to its guest's node.
     fn give(&self, circuit: &Circuit, index: usize) {
         let lent = &circuit.ends[index];
         let Some(client) = self.clients.get(&lent.client) else {
@@ -337,7 +348,7 @@ impl Service {
         let socket = MailSocket {
             pid: client.pid,
             place: format!("{}/{}", circuit.mailbox, file_of(client.role)),
-            // Some may not have been answered there.
+            // The node may not have seen the replies for all of them.
             messages: client.messages / 2,
         };
         let (end, way) = (2 * circuit.number + index as u64, circuit.way);
@@ -345,7 +356,7 @@ impl Service {
             .tell(&lent.session, move |session| session.node.lend(end, socket, way));
     }
 
-    /// Handles a node's message.
+    /// Handles a node's message about a circuit or a node-to-node connection.
     pub(super) fn hear_node(&mut self, now: Now, message: CircuitMessage) {
         let ways = &mut self.circuits.ways;
         let text = match message.event {
@@ -365,7 +376,7 @@ impl Service {
         }
     }
 
-    /// Handles a message about a lent connection.
+    /// Handles a node's message about a delegated mailbox connection.
     fn hear_end(&mut self, now: Now, message: CircuitMessage) {
         let index = (message.end % 2) as usize;
         let is_its = |lent: &Lent| {
@@ -401,13 +412,14 @@ impl Service {
         }
     }
 
-    /// Takes circuits to their next stage: lends the back's connection, and ends those whose connections were returned.
+    /// Advances each circuit's state machine: delegates the reader's connection, and removes circuits whose
+    /// connections have been returned.
     pub(super) fn advance_circuits(&mut self, now: Now) {
         for place in (0..self.circuits.all.len()).rev() {
             let circuit = &self.circuits.all[place];
             let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
             match circuit.stage {
-                // A guest neither reads nor writes for long.
+                // Setup timed out because a guest is neither reading nor writing.
                 Stage::Front(since) | Stage::Back(since) if since.elapsed() >= BEGINNING_TIME_MAX => {
                     let number = circuit.number;
                     self.circuits.recall(|circuit| circuit.number == number);
@@ -440,20 +452,21 @@ impl Service {
         }
     }
 
-    /// When [`advance_circuits`](Self::advance_circuits) is due although no message has come.
+    /// Returns the time until [`advance_circuits`](Self::advance_circuits) must run to handle a timeout.
     pub(super) fn circuits_due(&self) -> Option<Duration> {
         let due = |circuit: &Circuit| match circuit.stage {
             Stage::Front(since) | Stage::Back(since) => Some(since + BEGINNING_TIME_MAX),
             Stage::Ending(since) => Some(since + LEASE),
             Stage::Beginning | Stage::Both => None,
         };
-        // After a lease only a session's end can help, for which the service looks once a second.
+        // Once the lease has expired, only the end of a session makes progress, and that is polled every
+        // second.
         let left = |due: Instant| due.checked_duration_since(Instant::now());
         let all = self.circuits.all.iter().filter_map(due).filter_map(left);
         all.min().map(|left| left + Duration::from_millis(1))
     }
 
-    /// Ends a circuit: its messages pass home again.
+    /// Tears down a circuit, so that its messages pass through home again.
     fn take_back(&mut self, now: Now, circuit: &Circuit) {
         let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
         let settled = settle(circuit.is_call, front.returned.as_ref(), back.returned.as_ref());
@@ -473,14 +486,14 @@ impl Service {
             self.hub.record(now, Kind::Message, pid, text);
         }
         if back.returned.is_none() {
-            // The back may have read a message, so nobody else gets it.
+            // The reader may have consumed a message, so no other client may receive it.
             let lost = Connection(back.client);
             self.hub.reached(now, lost);
             self.hear(now, front.client);
             self.clients.remove(&back.client);
             self.hub.close(now, lost);
         }
-        // Messages of the front are older than those of clients that have waited.
+        // The writer's messages are older than those of the blocked clients.
         self.listening.push(front.client);
         self.listening.push(back.client);
         self.listening.extend(self.circuits.waiting.drain());

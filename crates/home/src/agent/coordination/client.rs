@@ -1,4 +1,4 @@
-//! A client's connection.
+//! A client connection to the coordination service.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -14,81 +14,81 @@ use super::super::session::Session;
 use super::circuits::MESSAGES_MIN;
 use crate::sys::stream::has_unread;
 
-/// Most bytes that may wait for a client which does not read.
+/// Maximum number of bytes queued for a client that is not reading.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 
-/// What the kernel may keep of packets that were not read; it takes less where it is set so.
+/// Requested socket send buffer size. The kernel may be configured to grant less.
 const SEND_BUFFER_BYTES: usize = 2 << 20;
 
-/// What a client's packets mean.
+/// Determines how a client's packets are interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The hub's protocol.
+    /// The client speaks the full coordination protocol.
     Protocol,
-    /// Each is a message to a mailbox.
+    /// Each packet is a message to a mailbox.
     Sender,
-    /// Each is a call; the answer comes back.
+    /// Each packet is a request to a mailbox, for which the client receives a reply.
     Caller,
-    /// It gets messages, and has each when it has read it.
+    /// The client receives messages. Reading a message acknowledges it.
     Receiver,
-    /// It gets messages, and answers each.
+    /// The client receives messages and replies to each.
     Server,
 }
 
-/// The client has gone.
+/// The client has disconnected or must be dropped.
 #[derive(Debug)]
 pub(super) struct Gone;
 
-/// What has become of an answer.
+/// The outcome of sending a reply to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Told {
-    /// It is on its way.
+    /// The reply was sent or queued.
     Sent,
-    /// The same, and what the client has said since is to be heard now.
+    /// The reply was sent or queued, and the client's next requests should now be read.
     Listens,
-    /// The client has no use for it, or does not read: the connection is over.
+    /// The connection must be closed: the reply does not fit the client's role, or the client is not reading.
     Over,
 }
 
-/// A connection.
+/// The state of one client connection.
 #[derive(Debug)]
 pub(super) struct Client {
     socket: OwnedFd,
-    /// The process that has connected.
+    /// Pid of the process that connected.
     pub pid: u32,
     pub role: Role,
-    /// The mailbox whose socket it has come by.
+    /// The mailbox whose socket the client connected to, if any.
     pub mailbox: Option<Arc<str>>,
-    /// Messages that it has written or read by way of home.
+    /// Number of messages that the client has written or read through home.
     pub messages: u64,
-    /// How many of them there are before its mailbox is lent.
+    /// Value of `messages` at which the client's mailbox is delegated to the nodes.
     pub messages_min: u64,
-    /// The node that had it last while it was lent.
+    /// The session to which this connection was last delegated.
     pub lent_to: Weak<Session>,
-    /// It has read the next message already, while it was lent.
+    /// The client already read the next message while its connection was delegated to a node.
     pub has_next: bool,
-    /// A request that waits until its mailbox is returned.
+    /// A request deferred until its mailbox has been recalled from the nodes.
     postponed: Option<(String, Vec<u8>)>,
-    /// Messages that it has written while it was lent.
+    /// Messages that the client wrote while its connection was delegated to a node.
     packets: VecDeque<Vec<u8>>,
-    /// Where it computes, if that is a node.
+    /// The session of the node where the client runs, if it is a guest.
     pub session: Weak<Session>,
-    /// That node cannot be reached.
+    /// The client's node is unreachable.
     pub is_lost: bool,
     assembler: Assembler,
-    /// Packets that the socket did not take.
+    /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
-    /// A message of its own has not arrived yet: the next one waits.
+    /// The client's last message is still outstanding, so its next one is not read yet.
     is_sending: bool,
-    /// The message that it was given.
+    /// Number of the message delivered to the client and not yet acknowledged.
     holds: Option<u64>,
-    /// It has gone without reading that.
+    /// The client disconnected without reading the message delivered to it.
     left_unread: bool,
 }
 
 impl Client {
-    /// One that has just come.
+    /// Wraps a newly accepted connection.
     pub fn new(socket: OwnedFd, pid: u32, role: Role, mailbox: Option<Arc<str>>) -> Self {
         let _ = sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES);
         Self {
@@ -113,17 +113,17 @@ impl Client {
         }
     }
 
-    /// What it wants without saying it.
+    /// Returns the implicit initial request of the client's role, if any.
     pub fn first_request(&self) -> Option<&'static str> {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Whether its program has gone to this node since it was lent.
+    /// Returns whether the client has migrated to `session` since its connection was last delegated.
     pub fn has_moved_to(&self, session: &Arc<Session>) -> bool {
         self.lent_to.strong_count() > 0 && !self.lent_to.ptr_eq(&Arc::downgrade(session))
     }
 
-    /// The next thing that it wants, if there is one now. `buffer` has room for a packet.
+    /// Returns the client's next request without blocking. `buffer` must be large enough for one packet.
     pub fn next(&mut self, buffer: &mut [u8]) -> Result<Option<(String, Vec<u8>)>, Gone> {
         if let Some(said) = self.postponed.take() {
             return Ok(Some(said));
@@ -162,7 +162,7 @@ impl Client {
                     Ok(Some(message)) => return Ok(Some(message)),
                     Ok(None) => {}
                     Err(error) => {
-                        // What follows could be anything.
+                        // The rest of the stream cannot be parsed reliably.
                         let text = format!("error code=malformed\n{error}");
                         let _ = self.send(text.as_bytes(), &[]);
                         return Err(Gone);
@@ -183,7 +183,7 @@ impl Client {
         Ok(None)
     }
 
-    /// A sender or caller has written this.
+    /// Converts a packet from a sender or caller into a `send` or `call` request.
     fn write(&mut self, packet: Vec<u8>) -> (String, Vec<u8>) {
         self.is_sending = true;
         self.messages += 1;
@@ -191,26 +191,27 @@ impl Client {
         (verb.to_owned(), packet)
     }
 
-    /// Keeps a request, which [`next`](Self::next) gives again.
+    /// Defers a request, so that [`next`](Self::next) returns it again.
     pub fn postpone(&mut self, said: (String, Vec<u8>)) {
         self.postponed = Some(said);
     }
 
-    /// Whether home has handled everything that it has written.
+    /// Returns whether home has handled everything that the client has written.
     pub fn is_quiet(&self) -> bool {
         !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
     }
 
-    /// Its connection was returned, with messages that it has written meanwhile, and answers that it has not read.
+    /// Resumes a connection returned by a node, with the messages that the client wrote meanwhile and the
+    /// replies it has not read.
     pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
         self.packets.extend(written);
         for answer in answers {
-            // If it has gone, that is heard.
+            // A disconnect is detected separately.
             let _ = self.send(answer, &[]);
         }
     }
 
-    /// What is to be said for it when it has gone.
+    /// Returns the acknowledgement to submit for a receiver that disconnected after reading its message.
     pub fn last_request(&self) -> Option<String> {
         let number = self
             .holds
@@ -218,7 +219,7 @@ impl Client {
         Some(format!("done number={number}"))
     }
 
-    /// Tells it what the hub says.
+    /// Sends a reply from the hub, translated for the client's role.
     pub fn answer(&mut self, line: &str, body: Option<Arc<Vec<u8>>>) -> Told {
         let body = body.as_deref().map_or(&[][..], Vec::as_slice);
         let sent = match (self.role, Line::new(line).verb()) {
@@ -239,7 +240,7 @@ impl Client {
                     false => self.send(body, &[]),
                 }
             }
-            // Of acknowledgements that came late: another one has the message now.
+            // Replies to acknowledgements. `late` means that another client has the message now.
             (Role::Receiver | Role::Server, "ok" | "late") => Ok(()),
             _ => Err(Gone),
         };
@@ -255,7 +256,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a packet, or keeps it if the socket has no room.
+    /// Sends a packet, or queues it if the socket buffer is full.
     pub fn send(&mut self, head: &[u8], rest: &[u8]) -> Result<(), Gone> {
         if self.pending.is_empty() && self.try_send(head, rest)? {
             return Ok(());
@@ -279,7 +280,7 @@ impl Client {
         Ok(())
     }
 
-    /// False if there is no room.
+    /// Sends a packet without blocking. Returns `false` if the socket buffer is full.
     fn try_send(&mut self, head: &[u8], rest: &[u8]) -> Result<bool, Gone> {
         let slices = [IoSlice::new(head), IoSlice::new(rest)];
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
@@ -289,7 +290,8 @@ impl Client {
                 Ok(_) => Ok(true),
                 Err(Errno::INTR) => continue,
                 Err(Errno::AGAIN | Errno::NOBUFS) => Ok(false),
-                // Gone, or the message is longer than a packet can be here: another kind of client can have it.
+                // The client is gone, or the message exceeds the packet size limit. Another kind of client
+                // may still receive it.
                 Err(_) => {
                     self.left_unread = true;
                     Err(Gone)
@@ -298,7 +300,8 @@ impl Client {
         }
     }
 
-    /// Whether it has gone without reading everything. The kernel shows the end first, then the error that says so, and then drops what was not read.
+    /// Returns whether the client disconnected with unread data. The kernel signals the hangup first, then
+    /// sets `ECONNRESET`, and then drops the data.
     fn has_left_unread(&self) -> bool {
         has_unread(self.socket.as_fd()) || sockopt::socket_error(&self.socket) == Ok(Err(Errno::CONNRESET))
     }
@@ -359,7 +362,7 @@ mod tests {
         assert_eq!(buffer[..count], [2]);
     }
 
-    /// However soon its end is seen: another receiver gets the message.
+    /// However early the disconnect is noticed, the unread message must remain available to other receivers.
     #[test]
     fn a_receiver_that_ends_has_not_done_with_what_it_has_not_read() {
         let mut buffer = [0; 8];

@@ -1,4 +1,5 @@
-//! A queue of events for the coordination thread: what happens to processes, for the log, and nodes' messages about circuits.
+//! The coordination thread's input queue: process events for the event log, and nodes' messages about
+//! circuits.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,33 +12,33 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::super::lock;
 use super::circuits::{CircuitEvent, CircuitMessage};
 
-/// Most events for the log that wait.
+/// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// The same for messages of one node, so that it takes no room from others: those that are only for the log, and with those without which a circuit would not go
-/// on.
+/// Per-node queue limits, so that one node cannot crowd out others. The lower applies to log-only messages,
+/// the higher to messages that a circuit needs to make progress.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
-/// An entry of the queue.
+/// An entry in the coordination thread's input queue.
 #[derive(Debug)]
 pub(super) enum News {
-    /// Something has happened to this process.
+    /// A log event: kind, pid and description.
     Event(Kind, u32, String),
-    /// A node's message about a circuit or a way.
+    /// A node's message about a delegated mailbox or a node-to-node connection.
     Circuit(CircuitMessage),
 }
 
-/// What waits, and how much of it is from where.
+/// The queued entries, with counts per source.
 #[derive(Debug, Default)]
 struct Queue {
     news: Vec<News>,
     events: usize,
-    /// By session.
+    /// Number of queued node messages, by session number.
     messages: HashMap<u64, usize>,
 }
 
-/// The queue, and a descriptor that is readable while it is not empty.
+/// The coordination thread's input queue, with an eventfd that is readable while the queue is not empty.
 #[derive(Debug)]
 pub(in super::super) struct Journal {
     queue: Mutex<Queue>,
@@ -45,7 +46,7 @@ pub(in super::super) struct Journal {
 }
 
 impl Journal {
-    /// An empty one.
+    /// Creates an empty queue.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             queue: Mutex::default(),
@@ -53,7 +54,7 @@ impl Journal {
         })
     }
 
-    /// Something has happened to a process.
+    /// Queues a process event for the log, or drops it if the queue is full.
     pub fn record(&self, kind: Kind, pid: u32, text: String) {
         let mut queue = lock(&self.queue);
         if queue.events < EVENTS_MAX {
@@ -62,7 +63,7 @@ impl Journal {
         }
     }
 
-    /// Queues a node's message.
+    /// Queues a node's message, or drops it if that node is over its limit.
     pub fn pass(&self, message: CircuitMessage) {
         let most = match message.event {
             CircuitEvent::Passed(_) => PASSED_MAX,
@@ -83,7 +84,7 @@ impl Journal {
         }
     }
 
-    /// Takes all entries, in their order.
+    /// Removes and returns all entries, oldest first.
     pub(super) fn take(&self) -> Vec<News> {
         let mut queue = lock(&self.queue);
         if !queue.news.is_empty() {

@@ -1,11 +1,11 @@
-//! Mailboxes' own sockets, where each packet is a message: any program that can use a socket can use them.
+//! Per-mailbox sockets on which each packet is one message, usable by any program that can use a socket.
 //!
 //! | socket in `mail/NAME/` | a client |
 //! |---|---|
 //! | `send` | writes messages |
-//! | `receive` | reads messages: each goes to one client, which has it when it has read it |
-//! | `call` | writes a message and reads the answer, in turn |
-//! | `serve` | reads a message and writes the answer, in turn |
+//! | `receive` | reads messages; each goes to one client, and reading acknowledges it |
+//! | `call` | alternately writes a message and reads the reply |
+//! | `serve` | alternately reads a message and writes the reply |
 
 use std::collections::HashMap;
 use std::fs;
@@ -20,13 +20,13 @@ use rustix::event::epoll;
 use super::client::Role;
 use super::listen;
 
-/// The directory with them, in the agent's.
+/// Subdirectory of the agent's runtime directory that holds the mailbox sockets.
 pub(super) const DIRECTORY: &str = "mail";
 
-/// Most mailboxes with sockets.
+/// Maximum number of mailboxes that have sockets.
 const OPEN_MAX: usize = 256;
 
-/// A mailbox's sockets.
+/// File name and client role of each socket of a mailbox.
 pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("send", Role::Sender),
     ("receive", Role::Receiver),
@@ -34,13 +34,13 @@ pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("serve", Role::Server),
 ];
 
-/// The file by which clients come that do this.
+/// Returns the name of the mailbox socket for clients with this role.
 pub(super) fn file_of(role: Role) -> &'static str {
     let found = SOCKETS.into_iter().find(|(_, other)| *other == role);
     found.map_or("", |(file, _)| file)
 }
 
-/// The sockets of each mailbox, by the numbers under which they are heard of.
+/// The listening sockets of all mailboxes, by epoll token.
 #[derive(Debug)]
 pub(super) struct MailSockets {
     directory: PathBuf,
@@ -48,7 +48,7 @@ pub(super) struct MailSockets {
 }
 
 impl MailSockets {
-    /// None; those that another agent has left are removed.
+    /// Creates an empty set and removes sockets left by a previous agent.
     pub fn new(runtime: &Path) -> Self {
         let directory = runtime.join(DIRECTORY);
         let _ = fs::remove_dir_all(&directory);
@@ -58,18 +58,18 @@ impl MailSockets {
         }
     }
 
-    /// Whether this is a mailbox's socket.
+    /// Returns whether an epoll token belongs to a mailbox's listening socket.
     pub fn is_listener(&self, number: u64) -> bool {
         self.listeners.contains_key(&number)
     }
 
-    /// A mailbox's socket.
+    /// Returns the listening socket, mailbox name and client role for an epoll token.
     pub fn listener(&self, number: u64) -> Option<(&OwnedFd, Arc<str>, Role)> {
         let (socket, mailbox, role) = self.listeners.get(&number)?;
         Some((socket, Arc::clone(mailbox), *role))
     }
 
-    /// Makes a mailbox's sockets, if it has none; their directory.
+    /// Creates a mailbox's sockets unless they exist, and returns their directory.
     pub fn open(&mut self, name: &str, first_number: u64, epoll: &OwnedFd) -> Result<PathBuf, String> {
         if name.contains('/') || name.starts_with('.') {
             return Err(format!(

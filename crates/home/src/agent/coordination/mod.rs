@@ -1,11 +1,13 @@
-//! Locks, mailboxes and names for this home's programs, wherever they compute.
+//! The coordination service: locks, mailboxes and names for this home's programs, wherever they run.
 //!
-//! Clients connect to sockets in the agent's directory: `hub.sock`, where they speak the hub's protocol, and those of mailboxes that were
-//! opened ([`mail_sockets`]), where each packet is a message. One thread has all connections, and the hub, which decides
-//! everything ([`afield_coordination::hub`]).
+//! Clients connect to sockets in the agent's runtime directory: either `hub.sock`, which speaks the hub
+//! protocol, or the sockets of an opened mailbox ([`mail_sockets`]), where each packet is a message. One
+//! thread owns all connections and the hub, the state machine that makes all decisions
+//! ([`afield_coordination::hub`]).
 //!
-//! A guest's connection is its deputy's: it stays when the guest moves, and it lasts while the node cannot be reached. So once a second the thread looks
-//! which clients are guests whose link is down, and tells the hub.
+//! A guest's connection is held by its deputy, so it survives migration and stays open while the node is
+//! unreachable. Once a second, the thread therefore checks which clients are guests whose link is down, and
+//! reports them to the hub.
 
 mod circuits;
 mod client;
@@ -45,42 +47,42 @@ use mail_sockets::{MailSockets, SOCKETS};
 use tokens::Tokens;
 use travel::Travel;
 
-/// The common socket's name in the agent's directory.
+/// Name of the main coordination socket in the agent's runtime directory.
 const SOCKET: &str = "hub.sock";
 
-/// The file that is there while an agent may have given locks.
+/// Marker file that exists while an agent may have granted locks.
 const MARK: &str = "hub.open";
 
-/// Clients at a time.
+/// Maximum number of concurrent clients.
 const CLIENTS_MAX: usize = 16_384;
 
-/// Most bytes in a packet of any kind of client.
+/// Maximum packet size for any kind of client.
 const SOCKET_BYTES_MAX: usize = 1 << 20;
 
-/// Messages of one client that are heard before it is others' turn.
+/// Maximum number of consecutive requests handled from one client before serving others.
 const TURN_MAX: u32 = 64;
 
-/// Time between two looks at which clients can be reached.
+/// Interval between checks of which clients are reachable.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Events taken from the kernel at once.
+/// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// What the thread hears of its own socket and of the journal under; all else is a connection or a mailbox's socket.
+/// Epoll tokens of the main socket and the journal. All other tokens identify connections or mailbox sockets.
 const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
 
-/// What others need to know of the thread.
+/// Usage of the coordination service, published for other threads.
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
-    /// Clients, or messages that are kept: the agent is not idle.
+    /// The service has clients or stored messages, so the agent is not idle.
     pub in_use: AtomicBool,
-    /// Locks held, services published and messages kept.
+    /// Total number of held locks, published services and stored messages.
     pub count: AtomicUsize,
 }
 
-/// The thread's state.
+/// State of the coordination thread.
 pub(super) struct Service {
     agent: Weak<Agent>,
     hub: Hub,
@@ -92,28 +94,29 @@ pub(super) struct Service {
     tokens: Tokens,
     travel: Travel,
     clients: HashMap<u64, Client>,
-    /// Clients that may have said something which was not to be heard yet.
+    /// Clients to read again, because they may have requests that were deferred.
     listening: Vec<u64>,
     circuits: Circuits,
-    /// Clients that have read a message of their mailbox.
+    /// Clients that have just read a mailbox message.
     received: Vec<u64>,
-    /// Room for a packet.
+    /// Receive buffer for one packet.
     buffer: Vec<u8>,
     next_number: u64,
-    /// Nobody gets a lock before.
+    /// No locks are granted before this time.
     closed_until: Option<Instant>,
     started: Instant,
     looked: Instant,
 }
 
-/// Removes the sockets of an agent that ends.
+/// Removes the coordination sockets and the marker file when the agent exits.
 pub(super) fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(SOCKET));
     let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
     let _ = std::fs::remove_file(runtime.join(MARK));
 }
 
-/// Marks that an agent has given locks. If one has left the mark, it was killed: those who had locks of it need time to notice, and to end.
+/// Creates the marker file. If it already exists, the previous agent was killed and its lock holders need
+/// time to notice and exit; the result is then the end of that grace period.
 fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
     let made = std::fs::File::create_new(runtime.join(MARK));
     match made {
@@ -125,7 +128,7 @@ fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
     }
 }
 
-/// Makes a socket that clients connect to.
+/// Creates a listening `SOCK_SEQPACKET` socket at `path`.
 fn listen(path: &Path) -> io::Result<OwnedFd> {
     let _ = std::fs::remove_file(path);
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -136,7 +139,8 @@ fn listen(path: &Path) -> io::Result<OwnedFd> {
 }
 
 impl Service {
-    /// Listens. `state` is the directory for what must outlast the machine's run.
+    /// Creates the service and starts listening. `state` is the directory for data that must survive a
+    /// reboot.
     pub fn new(agent: &Arc<Agent>, state: &Path) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let runtime = agent.options.runtime.path();
@@ -152,7 +156,7 @@ impl Service {
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         Ok(Self {
             agent: Arc::downgrade(agent),
-            // Logical time need not go on from the last agent's: nothing of its log is left.
+            // Logical time can restart at 0, because the previous agent's log is gone.
             hub: Hub::new(u64::from_ne_bytes(seed), 0),
             epoll,
             listener,
@@ -173,7 +177,7 @@ impl Service {
         })
     }
 
-    /// Serves for as long as the program runs.
+    /// Serves clients until the process exits.
     pub fn serve(mut self) {
         loop {
             if let Err(error) = self.serve_once() {
@@ -195,7 +199,7 @@ impl Service {
             Err(errno) => return Err(errno.into()),
         };
         let now = self.now();
-        // What has happened to processes comes before what they say.
+        // Record process events before handling those processes' requests.
         for news in self.journal.take() {
             match news {
                 News::Event(kind, pid, text) => {
@@ -210,7 +214,7 @@ impl Service {
                 JOURNAL => {}
                 LISTENER => accepted = accepted.and(self.accept(None)),
                 number if self.mail.is_listener(number) => accepted = accepted.and(self.accept(Some(number))),
-                // Each event of a client comes only once: it is heard even if accepting another one has failed.
+                // Client events are edge-triggered, so handle them even if an accept has failed.
                 number => self.hear(now, number),
             }
         }
@@ -244,7 +248,7 @@ impl Service {
         }
     }
 
-    /// How long there is nothing to do by itself.
+    /// Returns the time until the next timer or deferred work is due.
     fn timeout(&self) -> Option<Duration> {
         if !self.listening.is_empty() {
             return Some(Duration::ZERO);
@@ -262,7 +266,7 @@ impl Service {
             .min()
     }
 
-    /// Takes those who connect to the common socket, or to a mailbox's.
+    /// Accepts pending connections on a mailbox's socket, or on the main socket if `listener` is `None`.
     fn accept(&mut self, listener: Option<u64>) -> io::Result<()> {
         loop {
             let socket = match listener.map(|number| self.mail.listener(number)) {
@@ -289,7 +293,7 @@ impl Service {
             self.next_number += 1;
             let pid = peer.pid.as_raw_nonzero().get() as u32;
             let data = epoll::EventData::new_u64(number);
-            // Each change is told once: a client that does not read costs nothing.
+            // Edge-triggered, so that a client that does not read costs nothing.
             let flags = epoll::EventFlags::IN
                 | epoll::EventFlags::OUT
                 | epoll::EventFlags::RDHUP
@@ -311,7 +315,7 @@ impl Service {
         }
     }
 
-    /// A client has said something, has read something, or has gone.
+    /// Handles activity on a client's connection: requests, consumed messages or a disconnect.
     fn hear(&mut self, now: Now, number: u64) {
         let connection = Connection(number);
         for turn in 0.. {
@@ -348,10 +352,10 @@ impl Service {
                 }
                 _ => self.hub.message(now, connection, &line, body),
             }
-            // Whoever waits for an answer gets it before the next one is heard.
+            // Send pending replies before reading the next request.
             self.tell(now);
         }
-        // What it has read is its for good, even if it has gone then.
+        // A message that the client has read stays consumed, even though the client then disconnected.
         if let Some(client) = self.clients.remove(&number) {
             if let Some(line) = client.last_request() {
                 self.hub.message(now, connection, &line, Vec::new());
@@ -360,7 +364,8 @@ impl Service {
         }
     }
 
-    /// Does what a request needs of this machine before the hub hears it. Gives the answer if there is nothing for the hub to do.
+    /// Performs the I/O that a request needs before the hub sees it. Returns the reply if the hub has nothing
+    /// left to do.
     fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
         let least = match line.split(' ').next() {
             Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,
@@ -381,7 +386,7 @@ impl Service {
         }
     }
 
-    /// Begins to give locks if it was too early for that.
+    /// Starts granting locks once the grace period after an agent crash has ended.
     fn open_locks(&mut self, now: Now) {
         if self.closed_until.is_some_and(|until| until <= Instant::now()) {
             self.closed_until = None;
@@ -392,12 +397,12 @@ impl Service {
     fn add_tokens(&mut self, now: Now) {
         match self.tokens.reserve() {
             Ok(tokens) => self.hub.add_tokens(now, tokens),
-            // The next request hears of it.
+            // The next lock request reports the error to its client.
             Err(error) => tracing::warn!("{error}"),
         }
     }
 
-    /// Keeps a lock of several homes that stays here while nobody else wants it.
+    /// Handles a `travel` request, which caches a lock shared between homes here while it is uncontended.
     fn have_kept(&self, line: &str) -> String {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();
@@ -423,7 +428,7 @@ impl Service {
         }
     }
 
-    /// Sends what the hub has to say.
+    /// Sends the hub's pending replies to their clients.
     fn tell(&mut self, now: Now) {
         if self.closed_until.is_none() && self.hub.lacks_tokens() {
             self.add_tokens(now);
@@ -443,7 +448,7 @@ impl Service {
         }
     }
 
-    /// Tells the hub which guests cannot be reached.
+    /// Reports to the hub which guests have become unreachable or reachable again.
     fn look_for_lost(&mut self, now: Now) {
         let Some(agent) = self.agent.upgrade() else {
             return;

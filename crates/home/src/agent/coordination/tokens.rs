@@ -1,6 +1,7 @@
-//! Fencing numbers that never come back, whatever happens to agent and machine.
+//! Fencing tokens that are never reused, even after a crash of the agent or the machine.
 //!
-//! A file says up to where they have been given out; an agent reserves some at a time. The file may be shared by several machines.
+//! A file records the high-water mark, and agents reserve tokens in batches. Several machines may share the
+//! file.
 
 use std::fs;
 use std::io;
@@ -11,17 +12,17 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FlockOperation;
 use rustix::io::retry_on_intr;
 
-/// Numbers reserved first, and most at a time: an agent that gives many reserves more.
+/// Initial and maximum number of tokens per reservation. The batch size doubles each time.
 const FIRST: u64 = 1024;
 const MOST: u64 = 1 << 20;
 
-/// Furthest that others can move the numbers ahead: nobody can use them up.
+/// Maximum distance by which a request may advance the token counter, so that clients cannot exhaust it.
 const AHEAD_MAX: u64 = 1 << 48;
 
-/// Digits in the file, so that it is written in one piece.
+/// Fixed width of the counter in the file, so that a single write replaces it.
 const DIGITS: usize = 20;
 
-/// The file.
+/// A file-backed allocator of fencing tokens.
 #[derive(Debug)]
 pub(super) struct Tokens {
     path: PathBuf,
@@ -29,7 +30,7 @@ pub(super) struct Tokens {
 }
 
 impl Tokens {
-    /// The numbers of this directory.
+    /// Creates an allocator whose file is in the directory `state`.
     pub fn new(state: &Path) -> Self {
         Self {
             path: state.join("fencing"),
@@ -37,12 +38,12 @@ impl Tokens {
         }
     }
 
-    /// Takes some, which nobody gets any more.
+    /// Reserves a range of tokens that will never be handed out again.
     pub fn reserve(&mut self) -> io::Result<Range<u64>> {
         self.reserve_above(0)
     }
 
-    /// The same; all are higher than this one.
+    /// Reserves a range of tokens that are all greater than `least`.
     pub fn reserve_above(&mut self, least: u64) -> io::Result<Range<u64>> {
         let reserved = self.reserve_count(self.count, least).map_err(|error| {
             let path = self.path.display();
@@ -73,7 +74,7 @@ impl Tokens {
         retry_on_intr(|| rustix::fs::flock(&file, FlockOperation::LockExclusive))?;
         let text = io::read_to_string(&file)?;
         let first = match text.trim() {
-            // It has just been made.
+            // The file was just created.
             "" => 1,
             number => number
                 .parse()

@@ -1,4 +1,5 @@
-//! Locks of several homes that stay with the home that had them last ([`afield_client::keep`]): a thread each, while they are in use.
+//! Locks shared between homes and cached by the home that last held them ([`afield_client::keep`]). Each has
+//! a thread while it is in use.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -10,14 +11,14 @@ use afield_link::secure::{Fingerprint, Identity};
 
 use super::super::{lock, nodes};
 
-/// Most locks of that kind at a time.
+/// Maximum number of shared locks cached at a time.
 const KEPT_MAX: usize = 256;
 
-/// How often each lock that has a keeper was asked for, by its name here.
+/// Request count of each cached lock that has a thread, by local lock name.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Travel(Arc<Mutex<HashMap<String, u64>>>);
 
-/// A node that gives the lock.
+/// A node that grants a shared lock.
 #[derive(Debug, Clone)]
 struct Authority {
     address: String,
@@ -25,7 +26,8 @@ struct Authority {
 }
 
 impl Travel {
-    /// Has a lock kept: `travel HERE name=THERE nodes=ADDRESS/KEY,...`, as [`afield_client::TokenLock`] asks.
+    /// Starts caching a shared lock. The request, sent by [`afield_client::TokenLock`], is `travel HERE
+    /// name=THERE nodes=ADDRESS/KEY,...`.
     pub fn keep(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
         let here = line.name().map_err(|error| error.to_string())?.into_owned();
         let there = line.value("name").unwrap_or_default().into_owned();
@@ -70,7 +72,7 @@ impl Travel {
         loop {
             let before = lock(&self.0).get(here).copied();
             afield_client::keep(&mut desk, (there, here), connect)?;
-            // Whoever has asked meanwhile relies on this thread.
+            // A client that requested the lock in the meantime relies on this thread.
             let mut asked = lock(&self.0);
             if asked.get(here).copied() == before {
                 asked.remove(here);
@@ -80,7 +82,7 @@ impl Travel {
     }
 }
 
-/// Connects to all of them at once.
+/// Connects to all lock-granting nodes in parallel.
 fn connect(authorities: &[Authority], identity: &Identity) -> Vec<Result<Hub, Error>> {
     std::thread::scope(|scope| {
         let connecting: Vec<_> = authorities

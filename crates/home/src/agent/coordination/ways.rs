@@ -1,6 +1,7 @@
-//! Ways: connections between two nodes, for messages that bypass home.
+//! Direct node-to-node connections for messages that bypass home.
 //!
-//! Home has one node listen and the other one connect, and tells each the other's key. If neither can reach the other, messages pass home, and home tries again much later.
+//! Home asks one node to listen and the other to connect, and gives each the other's key. If neither can
+//! reach the other, messages pass through home, which retries much later.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -11,10 +12,10 @@ use super::super::migration::told;
 use super::super::session::Session;
 use super::{CircuitEvent, CircuitMessage};
 
-/// Pause after nodes could not reach each other.
+/// Retry delay after two nodes failed to connect to each other.
 const FAILED_TIME: Duration = Duration::from_secs(600);
 
-/// Pause after a connection was lost.
+/// Retry delay after a node-to-node connection was lost.
 const LOST_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,7 @@ struct Way {
     state: State,
 }
 
-/// The ways between all sessions.
+/// The node-to-node connections between all sessions.
 #[derive(Debug, Default)]
 pub(super) struct Ways {
     all: Vec<Way>,
@@ -40,7 +41,8 @@ pub(super) struct Ways {
 }
 
 impl Ways {
-    /// The number of the open way between two sessions, 0 within one. Without one this gives `None`, and begins to make one if that is due.
+    /// Returns the number of the open connection between two sessions' nodes, or 0 if the sessions are the
+    /// same. If there is none, returns `None` and starts connecting unless a retry delay applies.
     pub fn between(&mut self, one: &Arc<Session>, other: &Arc<Session>) -> Option<u64> {
         if Arc::ptr_eq(one, other) {
             return Some(0);
@@ -81,7 +83,7 @@ impl Ways {
         None
     }
 
-    /// A way of this session, with the names of both nodes and the session at the other end.
+    /// Looks up a node-to-node connection of `session`. Also returns both node names and the peer session.
     fn find(&mut self, number: u64, session: u64) -> Option<(&mut Way, [String; 2], Weak<Session>)> {
         let way = self.all.iter_mut().find(|way| way.number == number)?;
         let [one, other] = [0, 1].map(|index: usize| way.ends[index].upgrade());
@@ -95,7 +97,7 @@ impl Ways {
         Some((way, [one.name.clone(), other.name.clone()], beyond))
     }
 
-    /// The nodes have connected, or could not; gives the text for the log.
+    /// Records the result of connecting two nodes and returns a log message.
     pub fn joined(&mut self, number: u64, session: u64, outcome: Result<(), String>) -> Option<String> {
         let (way, [one, other], _) = self.find(number, session)?;
         Some(match outcome {
@@ -110,7 +112,7 @@ impl Ways {
         })
     }
 
-    /// The connection is lost; gives the text for the log.
+    /// Records the loss of a node-to-node connection. Returns a log message if it was open.
     pub fn part(&mut self, number: u64, session: u64) -> Option<String> {
         let (way, [one, other], _) = self.find(number, session)?;
         let is_first = way.state == State::Open;
@@ -118,13 +120,13 @@ impl Ways {
         is_first.then(|| format!("{one} and {other} lost their direct connection"))
     }
 
-    /// The session at the other end.
+    /// Returns the session at the other end of a node-to-node connection.
     pub fn beyond(&mut self, number: u64, session: u64) -> Option<Weak<Session>> {
         self.find(number, session).map(|(_, _, beyond)| beyond)
     }
 }
 
-/// Has one node connect to the other.
+/// Makes the node of `from` connect to the node of `to`.
 fn join(number: u64, from: &Session, to: &Session) -> Result<(), String> {
     let key = told(&from.name, from.node.introduce())?;
     let (at, other) = told(&to.name, to.node.listen(number, key))?;

@@ -10,16 +10,16 @@ use afield_link::wire::presentable;
 
 use crate::agent::{lock, spawn};
 
-/// Number of lines that are retained.
+/// Maximum number of output lines retained.
 const LINES_MAX: usize = 64;
 
-/// Longer lines are split.
+/// Maximum length of an output line. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
 
 /// Maximum wait for the end of standard error after the command has closed its output.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A bounded log, shared with the thread that reads standard error.
+/// A bounded log of a login command's output, shared with the thread that reads standard error.
 #[derive(Clone, Default)]
 pub struct Messages(Arc<Mutex<Log>>);
 

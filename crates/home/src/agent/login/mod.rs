@@ -1,19 +1,22 @@
-//! Nodes that a login leads to: by ssh, or by any command whose standard streams are those of a shell on a Linux machine (`docker exec -i`,
-//! `kubectl exec -i`, `srun`). Nothing has to be installed there: this program is copied there once, and the streams then lead to a node
-//! daemon of that account's own. By that channel, whose security is the command's, home and node learn each other's keys; what
-//! goes over it then is what goes over a connection by TCP, and is replaced in the same way when it is lost.
+//! Nodes reached through a login: ssh, or any command whose standard streams lead to a shell on a Linux
+//! machine (`docker exec -i`, `kubectl exec -i`, `srun`).
 //!
-//! What is executed there is one script for `sh`: ssh takes it as an argument, other commands on their standard input. It speaks in lines
-//! with [`MARK`], whatever the login says besides:
+//! Nothing needs to be installed remotely. This executable is copied there once, and the streams are then
+//! connected to a node daemon running under that account. Home and node exchange keys over this channel,
+//! which is as secure as the command. It then carries the same protocol as a TCP connection and is
+//! re-established in the same way if lost.
+//!
+//! The remote side runs one `sh` bootstrap script, passed to ssh as an argument and to other commands on
+//! standard input. The script prefixes its lines with [`MARK`] to distinguish them from other login output:
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `shell` | the script has begun |
-//! | `send` | the program is not there yet: its bytes are to follow |
-//! | `send gzip` | the same: the count of compressed bytes in a line of its own, and these |
-//! | `key` and a fingerprint | the node's |
-//! | `ready` | what follows is the connection |
-//! | a word of [`explained`], and more | it cannot be, for this reason |
+//! | `shell` | the script has started |
+//! | `send` | the executable is missing; home must send it |
+//! | `send gzip` | like `send`, but home sends a line with the compressed size, then the compressed bytes |
+//! | `key` and a fingerprint | the node's key |
+//! | `ready` | the link protocol follows |
+//! | a keyword known to [`explained`], and details | the bootstrap failed for this reason |
 
 mod messages;
 mod program;
@@ -37,10 +40,11 @@ use crate::sys::daemon;
 use messages::Messages;
 use program::Program;
 
-/// Before each of the script's lines.
+/// Prefix of each line that the bootstrap script prints.
 const MARK: &str = "afield-bootstrap ";
 
-/// Maximum wait for each of the script's lines. The first line of a command that a client waits for has no limit.
+/// Timeout for each line of the bootstrap script. A configured command's first line has none while a client
+/// is waiting.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How often a pending login shows new messages and checks that it is still wanted.
@@ -49,21 +53,21 @@ const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Time that a cancelled command gets to withdraw its request before it is killed.
 const TERMINATE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Longest wait for the copy to be accepted, or for each piece of it to be taken.
+/// Timeout for writing each chunk of the executable, and for the confirmation of the upload.
 const COPY_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A copy that arrives more slowly is given up.
+/// Minimum upload rate for the executable. A slower upload times out.
 const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 
-/// Maximum number of bytes on standard output ahead of a line of the script.
+/// Maximum number of bytes of other output before a line of the bootstrap script.
 const WORDS_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes that are copied between two reports of progress.
+/// Number of bytes uploaded between progress reports.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The script, without quotes of the kind that are put around it, and without what a login shell other than `sh` could take
-/// for its own. `@HASH@` and `@SIZE@` stand for the program's, `@KEY@` for this home's key, and `@APART@` for what keeps its daemon
-/// apart from those of other nodes.
+/// The bootstrap script. It avoids single quotes, which will enclose it, and characters that a login shell
+/// other than `sh` might interpret. `@HASH@` and `@SIZE@` stand for the executable's hash and size, `@KEY@`
+/// for this home's key, and `@APART@` for the option that separates the daemon from those of other nodes.
 const SCRIPT: &str = r#"LC_ALL=C; export LC_ALL; umask 077;
 say() { echo "afield-bootstrap $*"; }; say shell;
 m="$(uname -s) $(uname -m)"; [ "$m" = "Linux x86_64" ] || { say machine "$m"; exit 0; };
@@ -82,7 +86,7 @@ fi;
 "$f" version > /dev/null 2>&1 || { rm -f "$f"; say execute "$d"; exit 0; };
 exec "$f" node --bridge @KEY@ @APART@"#;
 
-/// What a line of the script, other than the two good ones, means.
+/// Converts an error line of the bootstrap script into a message for the user.
 fn explained(line: &str) -> String {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     match word {
@@ -108,12 +112,12 @@ fn explained(line: &str) -> String {
     }
 }
 
-/// Why there is no node.
+/// The reason why a login did not produce a node.
 #[derive(Debug)]
 pub struct Refusal {
-    /// What happened, and a way out.
+    /// Description of the failure and a suggested remedy.
     pub why: String,
-    /// The login would have to ask the user something.
+    /// The login needs interactive input from the user.
     pub asks: bool,
 }
 
@@ -123,27 +127,28 @@ impl From<String> for Refusal {
     }
 }
 
-/// What is told of the copy: bytes sent, and of how many.
+/// Upload progress callback, called with the bytes sent and the total.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
 /// Inspects the messages of a pending login. An error cancels the login.
 type Poll<'a> = &'a dyn Fn(&Messages) -> Result<(), String>;
 
-/// Who explains why a login came to nothing, from the command's last words.
+/// Builds the error for a failed login from the command's final output.
 type Failed = Box<dyn Fn(&str) -> Refusal + Send>;
 
-/// The command of a session's connection. To be started by a thread that lives as long as the agent, with whom it dies.
+/// A prepared login command that will carry a session's connection. The command dies with the thread that
+/// starts it, so that thread must live as long as the agent.
 pub struct Login {
     command: Command,
     stream: TcpStream,
     program: Program,
-    /// What the shell reads first, if it is not among the arguments.
+    /// The bootstrap script to write to standard input; empty if it is passed as an argument.
     script: String,
     name: String,
     failed: Failed,
 }
 
-/// A connection to the other machine that is not a link yet.
+/// A login connection during the bootstrap, before it becomes a link.
 pub struct Copying {
     stream: TcpStream,
     program: Program,
@@ -151,7 +156,7 @@ pub struct Copying {
     messages: Messages,
 }
 
-/// A command as the job's user has it: found in the `PATH` of `environment`, which is its own.
+/// Builds a command that runs with the job's `environment` and is looked up in its `PATH`.
 fn of_user(program: &str, environment: &[Vec<u8>]) -> Command {
     let mut command = Command::new(program);
     command.env_clear();
@@ -167,10 +172,10 @@ fn of_user(program: &str, environment: &[Vec<u8>]) -> Command {
 }
 
 impl Login {
-    /// Prepares a command that gives a shell.
+    /// Prepares a login through a configured command that provides a shell.
     pub fn by_shell(shell: &Shell, environment: &[Vec<u8>], home: Fingerprint) -> io::Result<Self> {
         let program = Program::own()?;
-        // Two commands may lead to the same files and host name, and yet not to the same machine.
+        // Two commands may reach different machines that have the same files and host name.
         let mut hasher = DefaultHasher::new();
         (&shell.words, shell.instance).hash(&mut hasher);
         let apart = format!("--apart {:016x}", hasher.finish());
@@ -182,7 +187,7 @@ impl Login {
         let mut command = of_user(name, environment);
         command.args(arguments);
         command.env("AFIELD_INSTANCE", shell.instance.to_string());
-        // Without it, or `--unbuffered`, srun holds back partial lines and the link stalls.
+        // Without this variable or `--unbuffered`, srun holds back partial lines and the link stalls.
         command.env("SLURM_UNBUFFEREDIO", "1");
         let shown = abbreviated(shell);
         let failed = move |words: &str| shell_failed(&shown, words);
@@ -208,7 +213,7 @@ impl Login {
         })
     }
 
-    /// Starts it.
+    /// Spawns the login command and sends it the bootstrap script.
     pub fn start(mut self) -> io::Result<(Child, Copying)> {
         let name = &self.name;
         let mut child = self.command.spawn().map_err(|error| match error.kind() {
@@ -222,7 +227,7 @@ impl Login {
         if let Some(stderr) = child.stderr.take() {
             messages.collect(stderr, name)?;
         }
-        // It fits into any buffer. If nobody takes it, the command says why.
+        // The script fits in any socket buffer. If the write fails, the command's output explains why.
         let _ = self.stream.write_all(self.script.as_bytes());
         let copying = Copying {
             stream: self.stream,
@@ -234,7 +239,7 @@ impl Login {
     }
 }
 
-/// The command for use in messages: a script is cut after its first line.
+/// Formats the command for messages, truncating a script after its first line.
 fn abbreviated(shell: &Shell) -> String {
     let command = shell.to_string();
     match command.split_once('\n') {
@@ -243,7 +248,7 @@ fn abbreviated(shell: &Shell) -> String {
     }
 }
 
-/// What a command said before it ended.
+/// Builds the error for a command that exited without providing a shell, from its last output.
 fn shell_failed(command: &str, words: &str) -> Refusal {
     let why = match last_lines(words) {
         shown if shown.is_empty() => format!("`{command}` exited silently and gave no shell"),
@@ -261,7 +266,8 @@ fn last_lines(words: &str) -> String {
     lines[lines.len().saturating_sub(2)..].join("; ")
 }
 
-/// Two ends of one connection, of the kind that links run over. Nobody else can come in between: whoever it is has another address.
+/// Creates a connected pair of loopback TCP sockets, the type that links use. Other processes' connections
+/// are rejected by their source address.
 fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let ours = TcpStream::connect(listener.local_addr()?)?;
@@ -289,9 +295,9 @@ impl Copying {
     fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint), Refusal> {
         let mut line = self.line_within(LOGIN_TIME_MAX)?;
         if let "send" | "send gzip" = line.as_str() {
-            // If it does not take all of it, it says why.
+            // If the upload fails, the script's next line gives the reason.
             let bytes = self.copy(line != "send", progress).unwrap_or(0);
-            // Much of it may still be under way.
+            // Much of the data may still be in flight.
             let arrives = Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
             line = self.line_within(COPY_TIME_MAX + arrives)?;
         }
@@ -311,7 +317,7 @@ impl Copying {
         Ok((self.stream, key))
     }
 
-    /// Sends the program. How many bytes that were.
+    /// Uploads the executable and returns the number of bytes sent.
     fn copy(&mut self, compressed: bool, progress: Progress<'_>) -> io::Result<u64> {
         self.stream.set_write_timeout(Some(COPY_TIME_MAX))?;
         let bytes = self.program.read(compressed)?;
@@ -332,7 +338,8 @@ impl Copying {
         self.line(Some(Instant::now() + time_max), &|_| Ok(()))
     }
 
-    /// The script's next line. Not a byte behind it is taken. What else is said may be why there is no script.
+    /// Reads the bootstrap script's next line without consuming anything after it. Other output is retained,
+    /// as it may explain a failure.
     fn line(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<String, Refusal> {
         let mut line = Vec::new();
         let mut said = 0;
@@ -353,13 +360,14 @@ impl Copying {
                 .and_then(|()| self.stream.read(&mut byte));
             match got {
                 Ok(0) => return Err((self.failed)(&self.messages.final_text())),
-                // It has ended without reading all that was sent.
+                // The command exited without reading all its input.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {
                     return Err((self.failed)(&self.messages.final_text()));
                 }
                 Ok(_) if byte[0] == b'\n' => {
                     let text = String::from_utf8_lossy(&line).into_owned();
-                    // A prompt or a terminal's title may be before it. A terminal may show the script itself, too.
+                    // A prompt or terminal title may precede the marker. A terminal may also echo the script
+                    // itself.
                     if let Some((_, words)) = text.split_once(MARK)
                         && !words.starts_with('$')
                     {

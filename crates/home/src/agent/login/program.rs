@@ -1,4 +1,4 @@
-//! This program, which is copied to nodes.
+//! The afield executable, which is uploaded to nodes.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -12,7 +12,7 @@ use ring::digest::{Context, SHA256};
 
 use super::SCRIPT;
 
-/// This program, as it is executed now.
+/// Size and SHA-256 hash of the running executable.
 pub struct Program {
     bytes: u64,
     hash: String,
@@ -51,7 +51,7 @@ impl Program {
         Ok(Self { bytes, hash })
     }
 
-    /// Its bytes, as gzip(1) takes them if they are to be compressed.
+    /// Returns the executable's contents, in gzip format if `compressed` is set.
     pub fn read(&self, compressed: bool) -> io::Result<Vec<u8>> {
         let bytes = std::fs::read("/proc/self/exe")?;
         if !compressed {
@@ -62,19 +62,19 @@ impl Program {
         encoder.finish()
     }
 
-    /// The script that begins a login, as one line for any shell.
+    /// Returns the bootstrap script as a single line that any shell accepts.
     pub fn script(&self, home: Fingerprint, apart: &str) -> String {
         let script = SCRIPT
             .replace("@KEY@", &home.to_string())
             .replace("@APART@", apart)
             .replace("@HASH@", &self.hash)
             .replace("@SIZE@", &self.bytes.to_string());
-        // One line: other shells than sh do not take several between quotes.
+        // Some shells other than sh reject newlines inside quotes.
         format!("exec sh -c '{}'", script.replace('\n', " "))
     }
 }
 
-/// Whether a program needs an interpreter, that is a dynamic linker (`PT_INTERP`).
+/// Returns whether an ELF file needs a dynamic linker (`PT_INTERP`).
 ///
 /// # References
 /// elf(5)

@@ -1,4 +1,4 @@
-//! The way to a node by a login: for a session's first connection, and for all that replace it.
+//! Connects to a node through a login, both for a session's first connection and for reconnects.
 
 use std::io;
 use std::net::TcpStream;
@@ -20,7 +20,7 @@ use crate::agent::{Agent, Event, lock};
 use crate::place::Place;
 
 impl Agent {
-    /// The way by a command. Of each session there is one command at a time.
+    /// Returns a connector that runs a login command. Each session runs one command at a time.
     pub(in crate::agent) fn by_login(
         &self,
         place: &Place,
@@ -54,7 +54,8 @@ impl Agent {
                 Place::Ssh(url) => {
                     let by = |connection| connect(Login::by_ssh(url, &environment, connection, home));
                     let is_kept = kept.exists();
-                    // One that has been lost may be the kept one, which ssh notices late.
+                    // On a reconnect, the persistent connection may be the one that was lost, which ssh
+                    // notices late.
                     let first = match is_kept && waiters.is_some() {
                         true => Connection::Kept(&kept),
                         false => Connection::Own,
@@ -79,7 +80,7 @@ impl Agent {
     }
 }
 
-/// The command that a session's connection goes by, which ends with the way.
+/// The login command that carries a session's connection. It is terminated on drop.
 struct Running {
     events: Sender<Event>,
     pid: Mutex<Option<u32>>,
@@ -89,7 +90,7 @@ struct Running {
 }
 
 impl Running {
-    /// Starts a login in place of the one before.
+    /// Starts a login, terminating the previous one.
     fn connect(
         &self,
         login: io::Result<Login>,
@@ -134,13 +135,14 @@ impl Running {
 
     fn replace(&self, pid: Option<u32>) {
         if let Some(before) = std::mem::replace(&mut *lock(&self.pid), pid) {
-            // An agent that ends does it by itself.
+            // An error means that the agent is exiting, which kills the command anyway.
             let _ = self.events.send(Event::EndLogin(before));
         }
     }
 }
 
-/// Asks a command that has given no shell to end, and waits for that. A killed `srun` would leave its job in the queue.
+/// Sends `SIGTERM` to a command that has not provided a shell, and waits for it to exit. Killing `srun`
+/// outright would leave its job in the queue.
 ///
 /// The command leads a process group, and is not reaped before [`Event::EndLogin`].
 fn terminate(pid: u32) {
@@ -150,7 +152,7 @@ fn terminate(pid: u32) {
         && let Ok(limit) = Timespec::try_from(TERMINATE_TIME_MAX)
     {
         let mut polls = [PollFd::new(&process, PollFlags::IN)];
-        // If it is still there afterwards, it is killed.
+        // A command that outlasts the timeout is killed later.
         let _ = rustix::io::retry_on_intr(|| poll(&mut polls, Some(&limit)));
     }
 }

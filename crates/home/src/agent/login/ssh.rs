@@ -1,4 +1,4 @@
-//! Logins by ssh, as the user has it: with his configuration, keys and jump hosts.
+//! Logins through ssh, using the user's configuration, keys and jump hosts.
 
 use std::fmt;
 use std::io;
@@ -10,11 +10,12 @@ use afield_link::secure::Fingerprint;
 use super::program::Program;
 use super::{Login, Refusal, last_lines, of_user};
 
-/// What is set whatever the user's configuration says, as scp(1) does: another command, a terminal or forwards that fail would be in the way.
+/// Options that override the user's ssh configuration, as in scp(1). A remote command, a terminal or failing
+/// port forwards would interfere.
 const PLAIN: [&str; 19] = [
     "-T",
     "-x",
-    // OpenSSH before 8.7 does not know the three that follow.
+    // OpenSSH before 8.7 lacks the next three options.
     "-o",
     "IgnoreUnknown=*",
     "-o",
@@ -34,18 +35,18 @@ const PLAIN: [&str; 19] = [
     "-a",
 ];
 
-/// The connection to the other machine that a login uses.
+/// Selects the ssh connection that a login uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Connection<'a> {
-    /// One of its own.
+    /// A new, dedicated ssh connection.
     Own,
-    /// The one that ssh keeps since it had to ask the user for it.
+    /// The persistent master connection that was opened because ssh had to prompt the user.
     Kept(&'a Path),
-    /// One that the user's configuration shares, if there is one (`ControlPath`).
+    /// A shared connection from the user's configuration (`ControlPath`), if there is one.
     Shared,
 }
 
-/// How ssh's command line names the machine of an `ssh://` URL.
+/// The destination of an `ssh://` URL in the form that ssh's command line accepts.
 struct Destination {
     port: Option<String>,
     name: String,
@@ -78,7 +79,7 @@ impl Destination {
         }
     }
 
-    /// The last arguments before the remote command.
+    /// Returns the ssh arguments that directly precede the remote command.
     fn arguments(&self) -> Vec<&str> {
         let port = self.port.iter().flat_map(|port| ["-p", port]);
         port.chain(["--", &self.name]).collect()
@@ -95,7 +96,7 @@ impl fmt::Display for Destination {
 }
 
 impl Login {
-    /// Prepares `ssh`, which asks nothing.
+    /// Prepares a non-interactive `ssh` login.
     pub fn by_ssh(
         destination: &str,
         environment: &[Vec<u8>],
@@ -108,7 +109,7 @@ impl Login {
         command.args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=20"]);
         command.args(["-o", "ServerAliveInterval=15", "-o", "ControlMaster=no"]);
         match connection {
-            // Another's may be one that is lost, and that nobody has noticed yet.
+            // A shared connection may be dead without ssh having noticed yet.
             Connection::Own => command.args(["-o", "ControlPath=none"]),
             Connection::Kept(path) => command.arg("-S").arg(path),
             Connection::Shared => &mut command,
@@ -123,7 +124,7 @@ impl Login {
     }
 }
 
-/// What ssh said before it ended, and what helps.
+/// Builds an error with a suggested remedy from ssh's final output.
 fn ssh_failed(destination: &str, words: &str) -> Refusal {
     let shown = last_lines(words);
     let asks = words.contains("Host key verification failed") || words.contains("Permission denied");
@@ -148,7 +149,7 @@ fn ssh_failed(destination: &str, words: &str) -> Refusal {
     Refusal { why, asks }
 }
 
-/// Whether the user's configuration shares a connection to a machine, and there is one.
+/// Returns whether the user's ssh configuration has a live shared connection to `destination`.
 pub fn is_shared(destination: &str, environment: &[Vec<u8>]) -> bool {
     let mut command = of_user("ssh", environment);
     command
@@ -161,7 +162,7 @@ pub fn is_shared(destination: &str, environment: &[Vec<u8>]) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Ends a connection that ssh has kept.
+/// Closes a persistent ssh master connection.
 pub fn let_go(connection: &Path) {
     let mut command = Command::new("ssh");
     command
@@ -172,12 +173,12 @@ pub fn let_go(connection: &Path) {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    // If it is gone already, so much the better.
+    // The connection may already be gone.
     let _ = command.status();
 }
 
-/// Has ssh make a connection that it keeps, and ask for it on the terminal what it has to. False if that came to nothing; the user
-/// has seen why.
+/// Opens a persistent ssh master connection, letting ssh prompt on the terminal. Returns `false` on failure,
+/// for which ssh has already printed the reason.
 pub fn connect_on_terminal(url: &str, connection: &Path) -> bool {
     let mut command = Command::new("ssh");
     command

@@ -28,7 +28,7 @@ const SILENT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A client that needs a node.
 pub trait Requester: Send + Sync {
-    /// Whether it is still connected.
+    /// Returns whether the client is still connected.
     fn is_waiting(&self) -> bool;
 
     /// Shows the user why the node is not ready. Must not block.
@@ -38,19 +38,19 @@ pub trait Requester: Send + Sync {
     fn show_copy(&self, _sent: u64, _total: u64) {}
 }
 
-/// The connection of `afield run` or `afield move`.
+/// The client connection of `afield run` or `afield move`.
 pub struct Client {
     socket: OwnedFd,
     is_move: bool,
 }
 
 impl Client {
-    /// The client that starts a job. `None` if the agent is out of descriptors.
+    /// Wraps a client that starts a job. Returns `None` if the agent is out of descriptors.
     pub fn of_job(socket: BorrowedFd<'_>) -> Option<Arc<dyn Requester>> {
         Self::duplicate(socket, false)
     }
 
-    /// The client that moves a process. `None` if the agent is out of descriptors.
+    /// Wraps a client that migrates a process. Returns `None` if the agent is out of descriptors.
     pub fn of_move(socket: BorrowedFd<'_>) -> Option<Arc<dyn Requester>> {
         Self::duplicate(socket, true)
     }
@@ -65,7 +65,8 @@ impl Client {
         poll(&mut polls, Some(&Timespec::default())).is_ok_and(|count| count > 0)
     }
 
-    /// Drops the message if the client does not read: a stopped job must not delay the login for the others.
+    /// Sends a message, or drops it if the client is not reading: a stopped job must not delay the login for
+    /// others.
     fn send(&self, message: &impl serde::Serialize) {
         if self.is_ready(PollFlags::OUT) {
             let _ = channel::send_control(self.socket.as_fd(), 0, message, None);
@@ -92,7 +93,7 @@ impl Requester for Client {
     }
 }
 
-/// The waiters of all nodes, by place and session number.
+/// The clients waiting for logins, by node and session index.
 #[derive(Default)]
 pub struct Logins {
     nodes: Mutex<HashMap<(Place, u32), Weak<Waiters>>>,
@@ -100,10 +101,11 @@ pub struct Logins {
 }
 
 impl Logins {
-    /// Waits until no other thread logs in to this node. Without a requester, a batch queue is waited for as long as an ordinary login.
+    /// Waits until no other thread is logging in to this node. Without a requester, the ordinary login
+    /// timeout also applies to a batch queue.
     ///
     /// # Errors
-    /// Why the wait was abandoned.
+    /// Returns the reason if the wait was abandoned.
     pub fn take_turn(
         &self,
         key: (Place, u32),
@@ -154,16 +156,16 @@ impl Logins {
 /// The clients that wait for one node.
 pub struct Waiters {
     state: Mutex<State>,
-    /// Signalled when a turn ends.
+    /// Signalled when a thread finishes its login attempt.
     released: Condvar,
     stopping: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
 struct State {
-    /// A thread has the turn.
+    /// A thread is currently logging in.
     is_taken: bool,
-    /// That thread's command has not given a shell yet.
+    /// The running login command has not provided a shell yet.
     is_pending: bool,
     waiters: HashMap<u64, Waiter>,
     last_id: u64,
@@ -172,7 +174,8 @@ struct State {
 struct Waiter {
     requester: Option<Arc<dyn Requester>>,
     since: Instant,
-    /// Number of the current command's messages that it has seen; `None` until it has been shown anything.
+    /// Number of the current command's messages that this client has seen; `None` until it has been shown
+    /// anything.
     seen: Option<u64>,
 }
 
@@ -194,7 +197,7 @@ impl State {
 }
 
 impl Waiters {
-    /// Registers a waiter and blocks until it has the turn.
+    /// Registers a waiter and blocks until it has the exclusive right to log in.
     fn enter(&self, requester: Option<Arc<dyn Requester>>) -> Result<u64, String> {
         let mut state = lock(&self.state);
         state.last_id += 1;
@@ -217,7 +220,7 @@ impl Waiters {
         Ok(id)
     }
 
-    /// Records whether a command runs that has not given a shell yet.
+    /// Records whether a running login command has yet to provide a shell.
     pub(super) fn set_pending(&self, is_pending: bool) {
         lock(&self.state).is_pending = is_pending;
     }
@@ -250,7 +253,7 @@ impl Waiters {
         }
     }
 
-    /// Shows all waiters how far the copy of this program is.
+    /// Reports the executable's upload progress to all waiters.
     pub(super) fn show_copy(&self, sent: u64, total: u64) {
         let state = lock(&self.state);
         let requesters = state.waiters.values().flat_map(|waiter| &waiter.requester);

@@ -91,13 +91,13 @@ pub(super) trait Target {
     fn discard(&mut self);
 }
 
-/// Why a guest is where it was.
+/// The reason why a migration attempt failed.
 pub(super) enum Failure {
-    /// It is not any more what has gone ahead, but can still go as a whole.
+    /// The guest no longer matches its pre-copy, but can still migrate by stop-and-copy.
     Changed(String),
-    /// Its node does not let it go for the moment, and it runs on. What has gone ahead stays of use.
+    /// The source cannot release the guest yet, and it keeps running. The pre-copy remains valid.
     Busy(Refusal),
-    /// It cannot, or is not to.
+    /// The migration is impossible or was cancelled.
     Refused(Refusal),
 }
 

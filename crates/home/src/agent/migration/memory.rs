@@ -1,6 +1,7 @@
-//! The memory of processes that are moved, on its way from a node or to one.
+//! Transfers the memory of migrating processes from and to nodes.
 //!
-//! Pages travel in [frames of their own](Kind::Memory). Small calls that keep their place among these say when there is room for more, and what went wrong.
+//! Pages are sent in [dedicated frames](Kind::Memory). Small RPCs, ordered with those frames, provide flow
+//! control and report errors.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -14,15 +15,15 @@ use super::told;
 use crate::agent::lock;
 use crate::agent::session::{Session, SessionError};
 
-/// Pieces after which a node is asked whether they are in their places.
+/// Number of memory chunks sent per acknowledgement request.
 const GROUP: usize = 8;
 
-/// What a node has sent and nobody has taken yet, by the process that it is of.
+/// Memory chunks received from a node and not yet consumed, by pid.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Memories(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
 
 impl Memories {
-    /// A piece has come. Who has asked for it may have given up.
+    /// Queues a received memory chunk, or discards it if the migration was aborted.
     pub(in crate::agent) fn take_in(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let mut memories = lock(&self.0);
         let wanted = u32::try_from(pid).ok().and_then(|pid| memories.get_mut(&pid));
@@ -39,14 +40,14 @@ impl Memories {
     }
 }
 
-/// A node's answer to a small call.
+/// A node's pending reply to a flow-control RPC.
 type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
-/// The memory of a guest that leaves a node, piece by piece.
+/// Reads a migrating guest's memory from its source node, chunk by chunk.
 pub(super) struct Pieces<'a> {
     session: &'a Session,
     pid: u32,
-    /// Each answer follows the piece that it announces.
+    /// Outstanding chunk requests. Each reply arrives after the chunk that it describes.
     asked: VecDeque<Answer<u32>>,
 }
 
@@ -60,7 +61,7 @@ impl<'a> Pieces<'a> {
         }
     }
 
-    /// The next piece; none if that was all.
+    /// Returns the next memory chunk, or `None` after the last.
     pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
         let (session, pid) = (self.session, self.pid);
         while self.asked.len() < PIECES_MAX {
@@ -73,7 +74,7 @@ impl<'a> Pieces<'a> {
         };
         let length = told(&session.name, answer.wait())?;
         if length == 0 {
-            // It has nothing to say to the others either.
+            // Drain the other outstanding requests, which return no data either.
             for answer in self.asked.drain(..) {
                 told(&session.name, answer.wait())?;
             }
@@ -98,11 +99,11 @@ impl Drop for Pieces<'_> {
     }
 }
 
-/// Where the memory of a guest belongs that comes to a node.
+/// Writes a migrating guest's memory to its target node.
 pub(super) struct Places<'a> {
     session: &'a Session,
     pid: u32,
-    /// Pieces since the last question.
+    /// Number of chunks sent since the last acknowledgement request.
     unasked: usize,
     asked: VecDeque<Answer<()>>,
 }
@@ -117,7 +118,7 @@ impl<'a> Places<'a> {
         }
     }
 
-    /// Sends a piece, and waits if too many are on their way.
+    /// Sends a memory chunk, blocking if too many are in flight.
     pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), String> {
         let sent = self
             .session
@@ -144,7 +145,7 @@ impl<'a> Places<'a> {
         Ok(())
     }
 
-    /// Waits until all pieces are in their places.
+    /// Waits until the node has written all chunks into the guest's memory.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         self.ask()?;
         for answer in self.asked.drain(..) {

@@ -43,59 +43,60 @@ pub(super) use guest::deputy::News;
 pub(super) use home::{BeforeItRuns, FailedCall};
 pub(super) use patience::Patience;
 
-/// What a process at home is called in a [`Moved`].
+/// The name that stands for home in a [`Moved`].
 pub(super) const HOME: &str = "home";
 
-/// Moves of a process that are remembered one by one.
+/// Maximum number of migrations in a process's history.
 const MOVES_KEPT: usize = 16;
 
-/// How a move goes.
+/// Progress of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Progress {
-    /// So many bytes of its memory have gone ahead, while it runs.
+    /// This many bytes of memory have been pre-copied while the process runs.
     Precopy(u64),
-    /// Its threads are being stopped.
+    /// The process's threads are being stopped.
     Stopping,
-    /// The target makes its process.
+    /// The target is creating the process.
     Making,
-    /// So many bytes of its memory are there.
+    /// This many bytes of memory have reached the target.
     Copying(u64),
-    /// It cannot be moved for the moment, for this reason, and runs on.
+    /// The process cannot migrate yet, for the given reason, and keeps running.
     Waiting(String),
 }
 
-/// A guest has been moved.
+/// The record of a completed migration.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Moved {
-    /// The node that it has left, as the user has named it.
+    /// The source node's name as the user gave it.
     pub from: String,
-    /// The node on which it is.
+    /// The target node's name.
     pub to: String,
-    /// For how long it stood still.
+    /// How long the process was paused.
     pub pause: Duration,
-    /// Bytes of its memory that were copied.
+    /// Number of bytes of memory copied.
     pub bytes: u64,
     /// The size of the group in which it moved; 1 if it shares no memory.
     pub processes: usize,
-    /// The system call for which it had to come home.
+    /// The system call that forced the process to migrate home, if any.
     pub for_call: Option<String>,
-    /// What its job had lost by waiting, if it came home because of that.
+    /// The time that the job had lost to round trips, if that is why it migrated home.
     pub loss: Option<Loss>,
 }
 
-/// Hears how the move goes; an error ends it.
+/// Progress callback for a migration. Returning an error aborts the migration.
 pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
 
-/// Why a guest comes home.
+/// The reason for migrating a guest home.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Why<'a> {
-    /// Somebody wants it.
+    /// The migration was explicitly requested.
     Asked,
     /// Its node is about to shut down.
     Drained,
-    /// It has made this call, which is possible only there.
+    /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// Its job only waits on the node. The guardian sends programs that compute back there, unless the job has a supervisor.
+    /// The guest's job mostly waits for home. The given supervisor sends CPU-bound programs back to the node;
+    /// it is `None` if the job already has one.
     Waits(Loss, Option<&'a Guardian>),
 }
 
@@ -107,7 +108,7 @@ impl<'a> Why<'a> {
         }
     }
 
-    /// For the log.
+    /// Formats the reason as a suffix for the log message.
     fn text(self) -> String {
         match self {
             Self::Asked | Self::Drained => String::new(),
@@ -249,7 +250,7 @@ impl DeputyEntry {
     }
 }
 
-/// What a node says, or why it does not.
+/// Flattens a node's RPC result into a value or a printable error.
 pub(super) fn told<T>(node: &str, result: Result<Result<T, String>, CallError>) -> Result<T, String> {
     match result {
         Ok(result) => result.map_err(|why| presentable(&why)),
@@ -257,7 +258,7 @@ pub(super) fn told<T>(node: &str, result: Result<Result<T, String>, CallError>) 
     }
 }
 
-/// What a node says of a guest that is to leave it, or why it does not.
+/// Flattens a node's reply about a departing guest into a value or a printable `Refusal`.
 fn told_of_guest<T>(node: &str, result: Result<Result<T, Refusal>, CallError>) -> Result<T, Refusal> {
     match result {
         Ok(result) => result.map_err(|refusal| Refusal {

@@ -1,4 +1,4 @@
-//! Which processes are being moved: nobody is moved by two at a time.
+//! Ensures that each process has at most one migration in progress.
 
 use std::collections::HashSet;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -15,12 +15,13 @@ const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Movers {
     pids: Mutex<HashSet<u32>>,
-    /// One has been moved, or not.
+    /// Signalled when a migration finishes or fails.
     changed: Condvar,
 }
 
 impl Movers {
-    /// Begins to move a process, which ends when the result is dropped. If it is being moved, `waits` for the end of that.
+    /// Marks a process as migrating until the result is dropped. If it is already migrating, blocks if
+    /// `waits` is set and fails otherwise.
     pub(super) fn begin(&self, pid: u32, waits: bool) -> Result<Moving<'_>, Refusal> {
         let mut pids = lock(&self.pids);
         while !pids.insert(pid) {
@@ -46,7 +47,7 @@ impl Movers {
     }
 }
 
-/// A process that is being moved.
+/// Guard that marks a process as migrating.
 #[derive(Debug)]
 pub(super) struct Moving<'a> {
     movers: &'a Movers,

@@ -144,7 +144,7 @@ impl Session {
     }
 }
 
-/// The kernel marks a path that leads nowhere any more.
+/// Strips the ` (deleted)` suffix that the kernel appends to the path of an unlinked file.
 fn without_mark(mut path: Vec<u8>) -> Vec<u8> {
     const MARK: &[u8] = b" (deleted)";
     if path.ends_with(MARK) {

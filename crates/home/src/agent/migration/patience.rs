@@ -1,4 +1,5 @@
-//! Retries for a process that cannot be moved at the moment, because it forks or begins a program, for example. It runs on meanwhile.
+//! Retries the migration of a process that is temporarily unable to move, for example during `fork` or
+//! `execve`. The process keeps running meanwhile.
 
 use std::time::{Duration, Instant};
 
@@ -6,19 +7,19 @@ use afield_link::moving::Refusal;
 
 use super::{Progress, Watcher};
 
-/// Longest wait for a process that its user wants moved.
+/// Retry time limit for a migration that the user requested.
 const TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Longest wait for each of several processes.
+/// Retry time limit per process when migrating several.
 const TIME_EACH: Duration = Duration::from_secs(5);
 
-/// Pause after the first try; then twice as long each time.
+/// Delay before the first retry. It doubles with each attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 
-/// Longest pause between two tries.
+/// Maximum delay between attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// When to give up.
+/// Deadline and exponential backoff for retrying a migration.
 #[derive(Debug)]
 pub(in crate::agent) struct Patience {
     time: Duration,
@@ -55,7 +56,8 @@ impl Patience {
         self.time.is_zero() || Instant::now() >= self.until
     }
 
-    /// Waits before another try. An error if the refusal is final, the time is over, or `watcher` ends the move.
+    /// Sleeps before the next attempt. Fails if the refusal is permanent, the deadline has passed or
+    /// `watcher` aborts the migration.
     pub(in crate::agent) fn wait(
         &mut self,
         refusal: Refusal,

@@ -23,7 +23,7 @@ pub(super) fn open_path(path: impl AsRef<Path>) -> Option<OwnedFd> {
     rustix::fs::open(path.as_ref(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
 }
 
-/// Whether a path, links not followed, leads to an open file.
+/// Returns whether `path` names the open `file`, without following a final symlink.
 pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
     let (Ok(found), Ok(open)) = (rustix::fs::lstat(path), rustix::fs::fstat(file)) else {
         return false;

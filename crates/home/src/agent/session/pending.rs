@@ -19,7 +19,7 @@ const OUTSTANDING_MAX: usize = 1 << 16;
 /// Set in the request ids that home assigns, to keep them apart from the node's.
 const OWN_ID: u64 = 1 << 62;
 
-/// A request of the node that has not been answered.
+/// A request from the node that has not been answered yet.
 #[derive(Debug)]
 pub enum Outstanding {
     /// A system call that a deputy executes, and its category in the round-trip statistics.

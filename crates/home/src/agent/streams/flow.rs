@@ -1,7 +1,8 @@
-//! One stream that is read and written ahead: what the node has been told of it, and what it has done since.
+//! Read-ahead and write-behind for one stream: the state last reported to the node, and the node's activity
+//! since.
 //!
-//! What has come stays in home's kernel until the guest has read it; the node has a copy. So whatever else is asked of the
-//! connection meanwhile is answered by the kernel as ever.
+//! Received data stays in home's kernel until the guest has read it; the node only has a copy. The kernel
+//! therefore answers all other operations on the connection as usual.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -21,119 +22,122 @@ use super::readers::Others;
 use crate::deputy::ready_for;
 use crate::sys::stream;
 
-/// So much is told for nothing of a connection that is read in larger pieces than are told, or read and written at once; from then on only
-/// that there is something.
+/// Limit on wasted read-ahead, beyond which only readiness is reported. Waste occurs when reads are larger
+/// than the read-ahead, or concurrent with writes.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
-/// Most bytes that are looked at at once, behind those that the node has been told of: a look begins with these.
+/// Maximum number of new bytes per peek. A peek also rereads the bytes already sent to the node.
 const LOOK_BYTES: usize = 512 << 10;
 
-/// Most bytes for which home's kernel is to have room, as far as its settings allow it.
+/// Maximum receive buffer size to request from home's kernel, as far as its settings allow.
 const ROOM_BYTES_MAX: usize = WINDOW_BYTES;
 
-/// Most bytes that wait on one connection.
+/// Maximum number of bytes buffered per connection.
 pub(super) const KEPT_BYTES_MAX: usize = 64 << 20;
 
-/// A node sends what none of ours does.
+/// The node has sent far more data than its write credit allows.
 #[derive(Debug, thiserror::Error)]
 #[error("a write to a connection exceeded its credit")]
 pub struct TooMuch;
 
-/// What the node knows.
+/// The stream state last reported to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Told {
     ready: PollFlags,
     more: bool,
-    /// Home's kernel did not have all that was written.
+    /// Some written data had not yet reached home's kernel.
     behind: bool,
-    /// How much has come since the connection was made.
+    /// Total bytes received since the connection was established.
     arrived: u64,
-    /// How much has come, if the node takes it itself.
+    /// Bytes made available since the last full update, if the node reads the socket directly.
     come: u64,
     limit: u64,
-    /// What of the limit was left when it was told.
+    /// Write credit that remained at the time of the report.
     room: u64,
 }
 
-/// Whether a node takes what has come from a connection itself, when it has been told of that.
+/// Whether an embedded node reads announced data directly from the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Here {
     No,
-    /// It gets the connection when it is told of it.
+    /// The node will receive the socket with the next update.
     Soon,
-    /// It does. So much had been taken when it was told of all.
+    /// The node reads directly. Holds the number of bytes consumed as of the last full update.
     Since(u64),
 }
 
-/// Where there is room for what is told.
+/// Output buffer and resources for building stream updates for the node.
 #[derive(Debug)]
 pub(super) struct Notes<'a> {
     pub payload: &'a mut Vec<u8>,
-    /// Bytes of contents that may be added.
+    /// Number of data bytes that may still be added.
     pub budget: usize,
-    /// For looking at what has come.
+    /// Buffer for peeking at received data.
     pub scratch: &'a mut Vec<u8>,
-    /// Where a node on this machine gets connections.
+    /// Channel that passes sockets to an embedded node.
     pub fd_channel: Option<&'a FdChannel>,
 }
 
-/// What there is to know of the guests who have a stream.
+/// Queries about the guests that hold a stream.
 pub(super) struct Guests<'a> {
-    /// Whether there is a signal or something else for one of them, of which the node is told first.
+    /// Returns whether any of the guests has a signal or other event that must reach the node first.
     pub has_news: &'a dyn Fn() -> bool,
-    /// Whether home's kernel limits the size of files for one.
+    /// Returns whether any of the guests has a file size limit at home.
     pub is_limited: &'a dyn Fn() -> bool,
 }
 
-/// A stream.
+/// Read-ahead and write-behind state of one stream.
 #[derive(Debug)]
 pub(super) struct Flow {
     pub file: OwnedFd,
     pub peer: Option<SocketAddr>,
-    /// It is no connection, and only written.
+    /// Set if the stream is a write-only pipe, terminal or file rather than a connection.
     pub output: Option<Output>,
-    /// It is a pipe, and only read.
+    /// Set if the stream is a read-only pipe.
     input: Option<Input>,
-    /// It is no connection of TCP, and so much was taken from it in the guest's name: the kernel does not count that.
+    /// Bytes consumed on the guest's behalf, for non-TCP streams, where the kernel does not count them.
     taken_locally: Option<u64>,
-    /// Whether the node takes what has come from the connection itself.
+    /// Whether the node reads directly from the socket.
     here: Here,
-    /// `None`: nothing that would still hold.
+    /// The state last reported to the node; `None` if it is no longer valid.
     told: Option<Told>,
-    /// Bytes of which the node has a copy.
+    /// Number of unconsumed bytes of which the node has a copy.
     pushed: usize,
-    /// Those behind them that have been looked at, but for the first `spoken`.
+    /// The most recently peeked data. The first `spoken` bytes have already been sent to the node.
     seen: Vec<u8>,
     spoken: usize,
-    /// Bytes that the node was told of for nothing, less those that were of use.
+    /// Read-ahead bytes that the node discarded, minus those that it used.
     wasted: usize,
-    /// Cost of all that was written behind.
+    /// Total write credit consumed by write-behind.
     spent: u64,
-    /// The node has been told to ask, and has not: what it has read before it heard of that may be on its way.
+    /// The node's state was invalidated and it has made no request since, so reports of earlier reads may
+    /// still be in flight.
     void: bool,
-    /// It is not read or written ahead any more.
+    /// Read-ahead and write-behind are disabled.
     off: bool,
-    /// It may be written behind: nobody on the node has the other end, and this one is not shut.
+    /// Write-behind is allowed: the peer is not on the same node, and this end is not shut down.
     pub writes: bool,
-    /// Its options may have changed.
+    /// The socket options may have changed and must be checked again.
     pub doubtful: bool,
-    /// What was written, and home's kernel had no room for after all.
+    /// Written data that home's kernel has not accepted yet.
     backlog: VecDeque<u8>,
-    /// Lengths of writes to an output in it: one of up to `PIPE_BUF` bytes is written at once, so that other writers do not cut it in two.
+    /// Lengths of the writes in an output's `backlog`. A write of up to `PIPE_BUF` bytes must stay atomic
+    /// with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Guests that have written that, and their parents once they have ended.
+    /// Guests with data in `backlog`, or their parents once they have exited.
     pub writers: HashSet<u32>,
-    /// Deputies that are still to do what their guests did before they wrote to this output, each with its last order.
+    /// Deputies that must finish their guests' earlier operations before this output is written, each with
+    /// its last command's number.
     pub awaited: Vec<(u32, u64)>,
-    /// Why it has broken while that was written.
+    /// The errno of a failed write-behind, until it is reported.
     failed: Option<i32>,
-    /// Nothing comes behind it.
+    /// The write side is to be shut down once `backlog` is flushed.
     pub ends: bool,
-    /// What goes after that.
+    /// Requests deferred until `backlog` is flushed.
     pub waiting: VecDeque<Waiting>,
-    /// The one of them that goes on now.
+    /// Id of the deferred request that is currently being released.
     pub freed: Option<u64>,
-    /// Bytes of those.
+    /// Total size of the deferred requests, in bytes.
     pub waiting_bytes: usize,
 }
 
@@ -148,7 +152,7 @@ const BROKEN: PollFlags = PollFlags::PRI
     .union(PollFlags::NVAL);
 
 impl Flow {
-    /// `here`: the node may get it as well.
+    /// Creates the state for a connection. `here` allows passing the socket itself to the node.
     pub fn new(file: OwnedFd, peer: Option<SocketAddr>, writes: bool, here: bool) -> Self {
         let is_local = rustix::net::sockopt::socket_domain(&file) == Ok(AddressFamily::UNIX);
         let writes = writes && stream::is_whole(file.as_fd());
@@ -181,7 +185,7 @@ impl Flow {
         }
     }
 
-    /// Something that is only written.
+    /// Creates the state for a write-only stream.
     pub fn output(file: OwnedFd, output: Output) -> Self {
         Self {
             output: Some(output),
@@ -190,7 +194,7 @@ impl Flow {
         }
     }
 
-    /// A pipe that is only read.
+    /// Creates the state for a read-only pipe.
     pub fn input(file: OwnedFd, input: Input) -> Self {
         Self {
             input: Some(input),
@@ -200,7 +204,7 @@ impl Flow {
         }
     }
 
-    /// The node asks something: it forgets what it was told.
+    /// Records an explicit request from the node, which makes the node discard its cached stream state.
     pub fn asked(&mut self) {
         self.told = None;
         self.wasted += std::mem::take(&mut self.pushed);
@@ -208,12 +212,13 @@ impl Flow {
         self.void = false;
     }
 
-    /// Others may read and write it from now on. With an output that is so from the beginning.
+    /// Disables read-ahead and write-behind because other processes may now use the stream. Outputs are
+    /// exempt, as they are always shared.
     pub fn give_up(&mut self) {
         self.off = self.output.is_none();
     }
 
-    /// These have the pipe as well that guests read.
+    /// Records the other processes that hold the guests' input pipe.
     pub fn know_others(&mut self, others: Others) {
         if let Some(input) = &mut self.input {
             input.others = Some(others);
@@ -221,12 +226,13 @@ impl Flow {
         }
     }
 
-    /// Whether what was written is on its way.
+    /// Returns whether all written data has been passed to home's kernel.
     pub fn is_clear(&self) -> bool {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
-    /// Tells the node what is new, or that it has to ask. `happened`: home's kernel has said that something has. False if there is more to tell.
+    /// Appends an update or an invalidation for the node to `notes`. `happened` means that home's kernel has
+    /// signalled an event. Returns `false` if more remains to be sent.
     pub fn tell(
         &mut self,
         handle: u64,
@@ -242,7 +248,7 @@ impl Flow {
             return self.tell_room((handle, after), room, notes);
         }
         if std::mem::take(&mut self.doubtful) && !stream::is_plain(self.file.as_fd()) {
-            // Until its options change again.
+            // Keep checking, since the options may change again.
             self.doubtful = true;
             return self.tell_nothing((handle, after), happened, notes);
         }
@@ -260,20 +266,20 @@ impl Flow {
         });
         let (mut ready, arrived, come) = match looked {
             Ok(looked) => looked,
-            // More comes all the time. The node asks once more.
+            // Data arrives too fast for a consistent snapshot, so the node must make another request.
             Err(libc::EAGAIN) => return self.tell_nothing((handle, after), happened, notes),
             Err(_) => {
                 self.off = true;
                 return self.tell_nothing((handle, after), happened, notes);
             }
         };
-        // That a pipe's writers have gone is its end, which is read behind what is in it.
+        // On a pipe, `POLLHUP` just means EOF after the buffered data.
         let ends = match self.input {
             Some(_) => PollFlags::HUP,
             None => PollFlags::RDHUP,
         };
         if ready.difference(ends).intersects(BROKEN) {
-            // Urgent data leaves a mark, at which counting ends.
+            // Urgent data leaves a mark at which the kernel stops counting readable bytes.
             self.off |= ready.contains(PollFlags::PRI);
             return self.tell_nothing((handle, after), happened, notes);
         }
@@ -294,12 +300,13 @@ impl Flow {
             count = (self.seen.len() - self.spoken).min(notes.budget);
             more = there > self.pushed + count;
         }
-        // Asked after the look: what was sent before any byte that is told now is known by now.
+        // Check after peeking, so that any signal sent before the peeked data is visible by now.
         if (has_come || count > 0) && (guests.has_news)() {
             // Who asks the deputy hears of the signal before.
             return self.tell_nothing((handle, after), happened, notes);
         }
-        // What was seen before the kernel said so is no news when it does, or who waits for edges would have one too many.
+        // Ignore a kernel event for a state already reported, or edge-triggered waiters would get an extra
+        // event.
         let happened = self.told.map_or(happened, |told| {
             told.arrived != arrived || !told.ready.contains(ready)
         });
@@ -326,7 +333,7 @@ impl Flow {
         });
         if news {
             if self.here == Here::Soon {
-                // Whoever is told of it takes it from there, and nobody else does.
+                // The node collects the socket from the channel only when it gets this update.
                 let given = notes.fd_channel.is_some_and(|fd_channel| {
                     fd_channel
                         .give(Given::Connection(handle), self.file.as_fd())
@@ -355,14 +362,15 @@ impl Flow {
             self.told = Some(now);
         }
         if self.spoken == self.seen.len() && !more {
-            // There are many connections, most of them quiet.
+            // Free the buffer: there may be many connections, most of them idle.
             (self.seen, self.spoken) = (Vec::new(), 0);
         }
-        // It counts on being told of so much.
+        // The node relies on receiving `EAGER_BYTES` without asking.
         self.spoken == self.seen.len() && (!more || held || self.pushed > EAGER_BYTES)
     }
 
-    /// Tells for how much an output has room, if it has become much more; or that the node has to ask.
+    /// Sends the node new write credit for an output if it has more than doubled, or an invalidation if the
+    /// output cannot be written behind.
     fn tell_room(&mut self, (handle, after): (u64, u64), room: Option<u64>, notes: &mut Notes<'_>) -> bool {
         let is_broken = ready_for(self.file.as_fd(), PollFlags::OUT).intersects(BROKEN);
         let Some(room) = room.filter(|_| !is_broken) else {
@@ -380,7 +388,7 @@ impl Flow {
                 limit: self.spent + room,
                 room,
             };
-            // It holds until the node asks something.
+            // The status stays valid until the node's next request.
             let status = match (&self.output, self.told) {
                 (Some(output), None) => output.status(self.file.as_fd()),
                 _ => Vec::new(),
@@ -392,7 +400,8 @@ impl Flow {
         true
     }
 
-    /// What the connection is ready for when so much has come; `EAGAIN` if it comes too fast to tell.
+    /// Returns a consistent snapshot of readiness and total bytes received, or `EAGAIN` if data arrives too
+    /// fast.
     fn standing(&self) -> Result<(PollFlags, u64), i32> {
         const LOOKS: usize = 64;
         let mut before = self.arrived()?;
@@ -407,7 +416,8 @@ impl Flow {
         Err(libc::EAGAIN)
     }
 
-    /// How much has come so far; of UNIX sockets since the node was last told anew.
+    /// Returns the total bytes received. For UNIX sockets and pipes, counts only unread bytes and those
+    /// consumed through read-ahead.
     fn arrived(&self) -> Result<u64, i32> {
         match self.taken_locally {
             Some(taken) => stream::waiting(self.file.as_fd()).map(|waiting| taken + waiting as u64),
@@ -415,12 +425,12 @@ impl Flow {
         }
     }
 
-    /// How much had been taken when the node was told of all, if it takes it itself.
+    /// Returns the bytes consumed as of the last full update, if the node reads the socket directly.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             Here::No => return Ok(None),
             Here::Since(taken) if self.told.is_some() => taken,
-            // The node takes nothing until it is told.
+            // The node reads nothing until it gets an update.
             _ => stream::taken(self.file.as_fd())?,
         };
         if let Here::Since(since) = &mut self.here {
@@ -429,7 +439,8 @@ impl Flow {
         Ok(Some(taken))
     }
 
-    /// The node does not have it any more: it is to be told what has come. False if that is known.
+    /// Records that the node no longer has the socket and needs the data sent instead. Returns `false` if
+    /// that was already so.
     pub fn leave(&mut self) -> bool {
         let left = std::mem::replace(&mut self.here, Here::No) != Here::No;
         if left {
@@ -438,26 +449,26 @@ impl Flow {
         left
     }
 
-    /// What was looked at last.
+    /// Replaces the buffer of peeked data.
     fn see(&mut self, bytes: &[u8]) {
         self.seen.clear();
         self.seen.extend_from_slice(bytes);
         self.spoken = 0;
     }
 
-    /// How much there is, that of which the node has a copy included; `None` if somebody else has taken something. Looks at some
-    /// of it, if the node is to be told of more.
+    /// Returns the number of unread bytes, including those already sent to the node, or `None` if another
+    /// process has consumed some. Peeks at further data if the node needs more.
     fn look(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::waiting(self.file.as_fd()).ok()?;
         let unseen = there.checked_sub(self.pushed + self.seen.len() - self.spoken)?;
-        // What it has is enough to go on with, and would be copied again for little.
+        // The node has enough for now, and a peek would copy it all again for little gain.
         let is_enough =
             self.pushed > EAGER_BYTES && (unseen < self.pushed / 2 || self.pushed > WINDOW_BYTES / 2);
         if held || unseen == 0 || self.spoken < self.seen.len() || is_enough {
             return Some(there);
         }
         match &mut self.input {
-            // A pipe is made to hold 64 KiB.
+            // A pipe's default capacity is 64 KiB.
             Some(input) if there > EAGER_BYTES / 8 => input.grow(self.file.as_fd()),
             None if there > EAGER_BYTES / 4 => stream::grow(self.file.as_fd(), ROOM_BYTES_MAX),
             _ => {}
@@ -497,7 +508,8 @@ impl Flow {
         }
     }
 
-    /// The guest has read so much of what the node was told. True if there may be more to tell; false if that cannot be.
+    /// Discards `count` read-ahead bytes that the guest has read on the node. Returns whether more data may
+    /// be waiting to be sent.
     pub fn consume(&mut self, count: usize) -> Result<bool, i32> {
         if count > self.pushed {
             return Err(libc::EINVAL);
@@ -522,16 +534,16 @@ impl Flow {
             return Ok(false);
         };
         if self.pushed == 0 && !told.more && !told.ready.contains(PollFlags::RDHUP) {
-            // The node knows it by itself.
+            // The node infers this without an update.
             told.ready.remove(PollFlags::IN);
         }
         Ok(told.more)
     }
 
-    /// The guest has written. True if there may be more to tell.
+    /// Writes or buffers a guest's write-behind data. Returns whether the node may need an update.
     ///
     /// # Errors
-    /// It has written far more than the node knew of room for.
+    /// Fails if the node has far exceeded its write credit.
     pub fn append(&mut self, data: &[u8]) -> Result<bool, TooMuch> {
         if self.backlog.len() + data.len() > KEPT_BYTES_MAX {
             return Err(TooMuch);
@@ -541,7 +553,7 @@ impl Flow {
             None => cost(data.len()),
         };
         if self.is_clear() {
-            // What becomes of a write to a broken connection is for the next call to say, and it must not be said to this one.
+            // Writing would consume the socket's pending error, which the guest's next call must get.
             if ready_for(self.file.as_fd(), PollFlags::empty()).intersects(BROKEN) {
                 return Ok(false);
             }
@@ -559,7 +571,7 @@ impl Flow {
         Ok(self.told.is_some_and(tells))
     }
 
-    /// They are written later.
+    /// Appends data to the backlog, to be written later.
     fn keep_bytes(&mut self, data: &[u8]) {
         self.backlog.extend(data);
         if self.output.is_some() && !data.is_empty() {
@@ -567,18 +579,18 @@ impl Flow {
         }
     }
 
-    /// Lets go of the connection.
+    /// Closes the agent's descriptor for the stream.
     pub fn close(self: Box<Self>) {
         fd_channel::close(self.file);
     }
 
-    /// Writes what was left over. True if nothing is left of it now.
+    /// Writes the backlog. Returns `true` if nothing remains.
     pub fn flush(&mut self) -> bool {
         if !self.awaited.is_empty() {
             return false;
         }
         while !self.backlog.is_empty() {
-            // Why, the next call hears from the kernel.
+            // The guest's next call gets the error from the kernel.
             if ready_for(self.file.as_fd(), PollFlags::empty()).contains(PollFlags::HUP) {
                 self.abandon();
                 break;
@@ -600,20 +612,21 @@ impl Flow {
             }
         }
         if std::mem::take(&mut self.ends) {
-            // It may have broken.
+            // The connection may already be broken.
             let _ = rustix::net::shutdown(&self.file, Shutdown::Write);
         }
         self.writers.clear();
         true
     }
 
-    /// What is left is not written.
+    /// Discards the unwritten backlog.
     pub fn abandon(&mut self) {
         self.backlog.clear();
         self.pieces.clear();
     }
 
-    /// It has broken just then, and home's kernel says why only once. That it is closed it says to everybody.
+    /// Discards the backlog after a write error and saves the errno, which the kernel reports only once.
+    /// `EPIPE` is not saved, since every call gets it.
     fn fail(&mut self, errno: i32) {
         self.abandon();
         if errno != libc::EPIPE {
@@ -621,7 +634,7 @@ impl Flow {
         }
     }
 
-    /// Why it has broken, if nobody has been told.
+    /// Takes the errno of a failed write-behind, if it has not been reported yet.
     pub fn take_failure(&mut self) -> Option<i32> {
         self.failed.take()
     }
@@ -634,7 +647,7 @@ fn write(output: &mut Option<Output>, file: BorrowedFd<'_>, data: &[u8]) -> Resu
     }
 }
 
-/// Says that the node has to ask.
+/// Builds an update that invalidates the node's state for a stream, so that the node must ask home.
 pub(super) fn unknown(handle: u64, after: u64) -> Head {
     Head {
         handle: handle.into(),

@@ -1,5 +1,5 @@
-//! An inherited pipe that a guest reads. `tee` copies what is in it without taking it, so home can send that ahead as long as only guests read
-//! the pipe.
+//! Read-ahead for an inherited pipe. `tee` copies the pipe's contents without consuming them, so home can
+//! send them early as long as only guests read the pipe.
 
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,22 +11,22 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_siz
 use super::output::{PIPE_BYTES, without_waiting};
 use super::readers::{Others, name_of};
 
-/// Bytes that are taken at once.
+/// Maximum number of bytes consumed from the pipe per read.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// For looking at what is in a pipe.
+/// State for peeking at a pipe's contents.
 #[derive(Debug)]
 pub(super) struct Input {
-    /// A pipe that holds as much, for a copy.
+    /// A scratch pipe of at least the same capacity, the target of `tee`.
     copy: (OwnedFd, OwnedFd),
     size: usize,
     flags: ReadWriteFlags,
-    /// Who else has it, once that is known.
+    /// The other processes that hold the pipe, once known.
     pub others: Option<Others>,
 }
 
 impl Input {
-    /// With a descriptor for it.
+    /// Prepares a pipe for peeking. Also returns a descriptor for reading it without blocking.
     pub fn new(pipe: OwnedFd) -> Option<(Self, OwnedFd)> {
         let copy = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
         let (pipe, flags) = without_waiting(pipe, OFlags::RDONLY)?;
@@ -39,7 +39,7 @@ impl Input {
         Some((input, pipe))
     }
 
-    /// Sees to it that the copy has room for all that the pipe can hold.
+    /// Grows the scratch pipe to the capacity of `pipe`.
     fn fit(&mut self, pipe: BorrowedFd<'_>) -> rustix::io::Result<()> {
         let size = fcntl_getpipe_size(pipe)?;
         if size > self.size {
@@ -48,9 +48,10 @@ impl Input {
         Ok(())
     }
 
-    /// Has the pipe hold more: what a guest far away has read stays in it until home hears of that.
+    /// Enlarges the pipe, since data that a remote guest has read stays in it until the node's report
+    /// arrives.
     pub fn grow(&mut self, pipe: BorrowedFd<'_>) {
-        // With what all pipes of a user may hold it stays as it is.
+        // At the per-user limit on pipe memory, the size stays unchanged.
         if self.size < PIPE_BYTES
             && let Ok(size) = fcntl_setpipe_size(&self.copy.1, PIPE_BYTES)
         {
@@ -59,10 +60,10 @@ impl Input {
         }
     }
 
-    /// Copies what is in the pipe.
+    /// Copies the pipe's contents without consuming them.
     ///
     /// # Errors
-    /// The errno; `EAGAIN` if there is nothing.
+    /// Returns the errno; `EAGAIN` if the pipe is empty.
     pub fn peek(&mut self, pipe: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
         let count = self
             .fit(pipe)
@@ -71,10 +72,10 @@ impl Input {
         fill(self.copy.0.as_fd(), &mut room[..count], ReadWriteFlags::empty())
     }
 
-    /// Takes bytes that are in the pipe.
+    /// Reads and discards up to `count` bytes from the pipe.
     ///
     /// # Errors
-    /// The errno; `EAGAIN` if there is nothing.
+    /// Returns the errno; `EAGAIN` if the pipe is empty.
     pub fn take(&self, pipe: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
         let mut piece = vec![0; count.min(PIECE_BYTES)];
         let mut taken = 0;
@@ -89,7 +90,8 @@ impl Input {
     }
 }
 
-/// Whether an open file is a pipe to read, and has no name by which others could open it later.
+/// Returns whether a file is the read end of an anonymous pipe, which other processes cannot open later by
+/// name.
 pub(super) fn is_input(file: BorrowedFd<'_>) -> bool {
     let reads = |flags: OFlags| !flags.contains(OFlags::PATH) && flags & OFlags::RWMODE == OFlags::RDONLY;
     rustix::fs::fcntl_getfl(file).is_ok_and(reads) && name_of(file).is_some()

@@ -1,40 +1,49 @@
-//! Connections that guests read and write without asking home.
+//! Read-ahead and write-behind, which let guests use connections without round trips to home.
 //!
-//! A connection (of TCP, or of UNIX sockets) that a guest has made or accepted, and used a few times, is told of *ahead*: before any message goes to the node, the
-//! session looks at those where something has happened, and what has come on them, whether they have ended and for how much they have room
-//! goes first ([`afield_link::streams`]). So a guest that can have heard of something from anybody at home can also see it. The node
-//! gives guests what has come, and takes what they write, as far as it knows what home's kernel would say; it tells home of both, in the link's order, and
-//! asks about everything else. Whatever it asks makes void what it was told.
+//! Once a guest has used a TCP or UNIX connection of its own (connected or accepted) a few times, home pushes
+//! its state to the node. Before any frame to the node, the session checks the connections that had events
+//! and first sends their new data, EOF status and write credit ([`afield_link::streams`]). A guest that could
+//! have learned of an event from any process at home can therefore also observe it. The node serves reads and
+//! accepts writes whenever it knows what home's kernel would answer, and reports both in link order. It
+//! forwards all other requests, each of which invalidates its pushed state.
 //!
-//! What a guest writes must be where its other end is before anybody hears of it. On the node that can be a guest, who hears of it at once. So
-//! connections both ends of which guests of one node have are read ahead, but not written behind: home knows the addresses of all of them.
+//! Written data must reach the peer socket before any process can learn of the write, which a guest on the
+//! same node can do immediately. Connections with both ends in guests of one node therefore get read-ahead
+//! but no write-behind. Home recognizes them by their addresses.
 //!
-//! **Reading ahead.** Data is only looked at (`MSG_PEEK`), up to some 4 MiB, and stays in home's kernel until the guest has read it, so the
-//! peer's window, `FIONREAD`, and the fate of unread bytes at the end are as natively. If as much prefetched data went unread, only its
-//! existence is told. Home looks again when the node has less than 256 KiB left or half as much again has arrived. Home's kernel sizes its
-//! receive buffer by the distance of the peer, which is at home; for a guest that is far away the agent makes it grow (`SO_RCVLOWAT`, for a
-//! moment).
+//! **Read-ahead.** Data is only peeked (`MSG_PEEK`), up to about 4 MiB, and stays in home's kernel until the
+//! guest has read it. The peer's window, `FIONREAD` and unread bytes at close thus behave natively. If a
+//! similar amount of read-ahead has gone unused, only readiness is reported. Home peeks again when the node
+//! has less than 256 KiB left, or when half as much as it holds has newly arrived. Home's kernel sizes the
+//! receive buffer for the latency to the peer, not to the guest, so the agent enlarges it for remote guests
+//! by briefly setting `SO_RCVLOWAT`.
 //!
-//! **Writing behind.** The agent executes such writes in the reader's turn, before anything later from that node. Room is counted with what the
-//! kernel needs for each packet. If the kernel has less room after all, the rest waits in the agent, and later writes, closing and descriptor
-//! passing wait behind it (`passing`). `shutdown` succeeds at once and is done when the rest has gone.
+//! **Write-behind.** The link's reader executes these writes before any later frame from that node. Credit
+//! accounts for the kernel's per-packet overhead. If the kernel still accepts less, the agent buffers the
+//! rest, and later writes, closes and descriptor passing queue behind it (`passing`). `shutdown` succeeds
+//! immediately and takes effect once the buffer has drained.
 //!
-//! **UNIX sockets** are read ahead as long as nothing but bytes comes, and are not written behind: who has the other end does not show.
+//! **UNIX sockets** get read-ahead as long as no ancillary data arrives. They get no write-behind, because
+//! the owner of the other end is unknown.
 //!
-//! **Who else may read it ends it.** A connection that is passed to a process at home, came from one, or was inherited is not told of ahead;
-//! nor is one with urgent data, `SO_RCVLOWAT`, `TCP_NOTSENT_LOWAT` or an upper protocol (`TCP_ULP`).
+//! **Exclusions.** A connection that other processes may read is not pushed: one that was inherited, or
+//! passed to or from a process at home. Neither is one with urgent data, `SO_RCVLOWAT`, `TCP_NOTSENT_LOWAT`
+//! or an upper-layer protocol (`TCP_ULP`).
 //!
-//! **Signals first.** A signal that a process at home sends before it writes a byte reaches the guest before the byte, although it takes
-//! another path: before the node is told of arrivals, the agent checks whether the deputy has signals (`DeputyEntry::has_news`, which looks
-//! at where the deputy's main thread waits in the kernel). If it has, the node is told to ask, and the deputy's answer comes behind them. The
-//! same holds for other objects that the guest polls: it sees that they are ready when it reads a byte that was written later.
+//! **Signal ordering.** If a process at home sends a signal and then writes a byte, the signal reaches the
+//! guest first, although it takes another path. Before pushing data, the agent checks whether the deputy has
+//! pending signals (`DeputyEntry::has_news`, which inspects where the deputy's main thread sleeps). If so, it
+//! invalidates the node's state, and the deputy's reply to the resulting request follows the signals.
+//! Similarly, a guest that reads a byte sees all earlier readiness events on other descriptors that it polls.
 //!
-//! **Inherited pipes, terminals and regular files** are written behind, too, if the node is on another machine. Home tells the node only how many bytes
-//! they have room for, since other processes may write to them as well. A job's exit waits until all that its guests have written is there. Inherited pipes are read
-//! ahead like connections, with `tee` in place of `MSG_PEEK`, as long as no process at home may read them (`readers`).
+//! **Inherited pipes, terminals and regular files** also get write-behind if the node is remote. Home sends
+//! only write credit for them, since other processes may write to them too. A job's exit is delayed until all
+//! its guests' output has been written. Inherited pipes get read-ahead, with `tee` instead of `MSG_PEEK`, as
+//! long as no process at home may read them (`readers`).
 //!
-//! **On one machine** the node gets the connection itself instead of its data (`link::fd_channel`), and with each record how much of it may be
-//! read. These descriptors are in a table that the session's first thread does not have, so `ss -p` and `fuser -k` do not show the session.
+//! **An embedded node** receives the socket itself instead of its data (`link::fd_channel`), and each update
+//! says how much it may read. These descriptors are in a table that the session's main thread does not share,
+//! so `ss -p` and `fuser -k` do not find the session.
 
 mod flow;
 mod input;
@@ -70,56 +79,59 @@ use crate::deputy::course_of;
 use crate::messages::ToDeputy;
 use crate::sys::stream::Course;
 
-/// How often a connection is read or written before it is told of ahead: it takes some work to begin.
+/// Number of reads or writes on a connection before read-ahead and write-behind start, since their setup has
+/// a cost.
 const MOVES_MIN: u32 = 3;
 
-/// Most connections that are told of ahead for one node; and no more than this part of the descriptors that the agent may have.
+/// Limits on streams with read-ahead or write-behind per node: an absolute maximum, and a divisor of the
+/// agent's open file limit.
 const FLOWS_MAX: usize = 4096;
 const DESCRIPTORS_PART: u64 = 4;
 
-/// Most bytes of contents that go ahead of one message, to another machine and on this one. Of the rest is told that it is there.
+/// Maximum read-ahead bytes sent before one frame, to a remote and to an embedded node. Further data is only
+/// announced.
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
-/// How often in a row is told what does not go at once.
+/// Maximum number of consecutive update rounds for data that does not fit in one.
 const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
 
-/// Who keeps a connection open.
+/// An owner that keeps a stream open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Holder {
-    /// A guest.
+    /// The guest with this pid.
     Guest(u32),
-    /// The child of a fork that has been asked for under this id.
+    /// The future child of the pending fork request with this id.
     Fork(u64),
-    /// The agent, for guests who get it from others.
+    /// The agent, while the stream is shared for passing between guests.
     Agent,
 }
 
-/// A guest's connection.
+/// The agent's record of a stream that guests hold.
 #[derive(Debug, Default)]
 struct Entry {
     holders: HashSet<Holder>,
     local: Option<SocketAddr>,
-    /// Nobody but guests has it, and no urgent data has come.
+    /// Only guests hold the stream, and no urgent data has arrived.
     own: bool,
-    /// A job has it from home, and it is no connection.
+    /// The stream is a pipe, terminal or file that the job inherited from home.
     inherited: bool,
-    /// A guest has moved away with it.
+    /// A guest holding the stream has migrated away.
     taken_along: bool,
     moves: u32,
-    /// What has been asked about it and not been answered.
+    /// Number of outstanding requests on the stream.
     asked: u32,
-    /// The last of that.
+    /// Id of the latest request on the stream.
     after: u64,
-    /// The deputy has been asked for it.
+    /// The stream's descriptor has been requested from the deputy.
     wanted: bool,
     flow: Option<Box<Flow>>,
 }
 
 impl Entry {
-    /// It is not told of ahead any more, nor will be.
+    /// Permanently disables read-ahead and write-behind for the stream.
     fn give_up(&mut self) {
         self.own = false;
         if let Some(flow) = &mut self.flow {
@@ -131,47 +143,49 @@ impl Entry {
 #[derive(Debug, Default)]
 struct Known {
     entries: HashMap<u64, Entry>,
-    /// Requests that have not been answered, and what they are about.
+    /// Maps the id of each outstanding request to its stream's handle.
     asked: HashMap<u64, u64>,
-    /// How many connections of guests begin at an address.
+    /// Number of guest connections with each local address.
     locals: HashMap<SocketAddr, u32>,
-    /// Those that are told of, by where they end.
+    /// Handles of the connections with read-ahead, by peer address.
     peers: HashMap<SocketAddr, Vec<u64>>,
-    /// Those of guests.
+    /// The guests' deputies, by pid.
     deputies: HashMap<u32, Weak<DeputyEntry>>,
-    /// Where something may have happened; true if the kernel says so.
+    /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
     news: HashMap<u64, bool>,
-    /// Those that have ended here and may come back, each with the last request about it. They count as flows until the node is told.
+    /// Closed streams that a migrating guest may bring back, each with its last request id. They count toward
+    /// `flows` until the node has been sent an invalidation.
     withdrawn: Vec<(u64, u64)>,
-    /// Those where what had to wait may go on.
+    /// Streams whose deferred requests can now proceed.
     free: VecDeque<u64>,
-    /// Ends of guests that wait until what they have written is there.
+    /// Guest exits deferred until their output has been written.
     exits: Vec<Exit>,
-    /// The request that goes on now, and whether its guest does not wait for it any longer.
+    /// Id of the deferred request being forwarded, and whether its guest has cancelled it.
     passing: Option<(u64, bool)>,
     scratch: Vec<u8>,
 }
 
-/// The connections of a session's guests.
+/// Read-ahead and write-behind state for the streams of a session's guests.
 #[derive(Debug)]
 pub(super) struct Streams {
     known: Mutex<Known>,
     entries: AtomicUsize,
     flows: AtomicUsize,
-    /// All that are told of, and what says that there is something to do.
+    /// The epoll instance that watches all streams whose state is pushed to the node.
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
-    /// Who goes on until nothing is left.
+    /// Number of threads currently sending updates in a loop.
     telling: AtomicUsize,
     budget: usize,
     most_flows: usize,
-    /// Where a node on this machine gets connections themselves.
+    /// Channel that passes sockets to an embedded node.
     fd_channel: Option<Arc<FdChannel>>,
 }
 
 impl Streams {
-    /// For a node that is on this machine, and gets connections there, or is not.
+    /// Creates the stream table. `fd_channel` is given for an embedded node, which receives the sockets
+    /// themselves.
     pub fn new(fd_channel: Option<Arc<FdChannel>>) -> std::io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
@@ -195,23 +209,25 @@ impl Streams {
         })
     }
 
-    /// For the epoll instance of the thread that listens: events of streams, and calls by other threads. These have a descriptor of their own, since every
-    /// thread that tells the node something takes the events.
+    /// Returns the descriptors for the event loop to watch: stream events, and wakeups from other threads.
+    /// Wakeups need their own descriptor, because any thread that writes to the link consumes the stream
+    /// events.
     pub fn calls(&self) -> [BorrowedFd<'_>; 2] {
         [self.epoll.as_fd(), self.wake.as_fd()]
     }
 
-    /// Whether no guest has a connection that matters here.
+    /// Returns whether no streams are tracked.
     pub fn is_empty(&self) -> bool {
         self.entries.load(Ordering::Acquire) == 0
     }
 
-    /// Whether something is left to be told.
+    /// Returns whether stream updates remain to be sent to the node.
     pub fn is_unfinished(&self) -> bool {
         self.unfinished.load(Ordering::Acquire)
     }
 
-    /// A guest has a connection that begins at `local`, if it is one of TCP; `own` if it has made or accepted it.
+    /// Records a guest's connection. `local` is its local TCP address, if any; `own` means that the guest
+    /// connected or accepted it.
     pub fn connected(&self, pid: u32, handle: u64, local: Option<SocketAddr>, own: bool) {
         let mut known = lock(&self.known);
         let known = &mut *known;
@@ -225,7 +241,7 @@ impl Streams {
         if let Some(before) = before {
             release(&mut known.locals, before);
         }
-        // Its other end is a guest's from now on.
+        // Disable write-behind for the other end, whose peer is now a guest.
         let others = local.and_then(|local| known.peers.get(&local));
         for other in others.into_iter().flatten() {
             if let Some(flow) = known.entries.get_mut(other).and_then(|entry| entry.flow.as_mut()) {
@@ -236,7 +252,7 @@ impl Streams {
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// A guest has inherited a pipe, or a terminal or regular file that it may write.
+    /// Records that a guest has inherited a pipe, or a writable terminal or regular file.
     pub fn inherited(&self, pid: u32, handle: u64) {
         if self.fd_channel.is_some() {
             return;
@@ -244,12 +260,12 @@ impl Streams {
         let mut known = lock(&self.known);
         let entry = known.entries.entry(handle).or_default();
         entry.holders.insert(Holder::Guest(pid));
-        // Programs print, and read, more than once: the first time is enough.
+        // Start on first use, since programs rarely print or read just once.
         (entry.inherited, entry.own, entry.moves) = (true, true, MOVES_MIN - 1);
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// For a guest there may not be as much room in files as there was.
+    /// Rechecks the write credit of a guest's outputs, because its file size limit may have changed.
     pub fn look_at_outputs(&self, pid: u32) {
         if self.is_empty() {
             return;
@@ -263,7 +279,7 @@ impl Streams {
         }
     }
 
-    /// Somebody has it as well.
+    /// Adds a holder to a stream.
     pub fn hold(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
@@ -273,7 +289,7 @@ impl Streams {
         }
     }
 
-    /// Somebody has closed it.
+    /// Removes a holder that has closed a stream.
     pub fn let_go(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
@@ -285,13 +301,13 @@ impl Streams {
         self.clear(&mut known, handle);
     }
 
-    /// There is a deputy for a guest.
+    /// Registers a guest's deputy.
     pub fn joined(&self, deputy: &Arc<DeputyEntry>) {
         let deputies = &mut lock(&self.known).deputies;
         deputies.insert(deputy.pid, Arc::downgrade(deputy));
     }
 
-    /// A guest has ended.
+    /// Removes a guest that has exited or migrated away from all its streams.
     pub fn left(&self, pid: u32) {
         lock(&self.known).deputies.remove(&pid);
         if self.is_empty() {
@@ -301,12 +317,12 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// A deputy does nothing now: it has ended, or somebody has stopped it. What others print does not wait for it.
+    /// Stops delaying output for a deputy that has exited or been stopped.
     pub fn await_not(&self, pid: u32) {
         self.await_no_longer(|(other, _)| *other != pid);
     }
 
-    /// What is written to outputs waits only for those deputies and orders any more for which `is_left` is true.
+    /// Retains only the (deputy, command) pairs that match `is_left` among those that delay output.
     fn await_no_longer(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.known);
         let known = &mut *known;
@@ -326,7 +342,7 @@ impl Streams {
         }
     }
 
-    /// A guest is about to fork: its child will have all that it has.
+    /// Holds a guest's streams open for the child of the pending fork request `id`.
     pub fn forking(&self, pid: u32, id: u64) {
         if self.is_empty() {
             return;
@@ -338,7 +354,7 @@ impl Streams {
         }
     }
 
-    /// A guest has forked: its child has all that it has.
+    /// Adds a newly forked child as a holder of all its parent's streams.
     pub fn forked_at_once(&self, pid: u32, child: u32) {
         if self.is_empty() {
             return;
@@ -350,7 +366,7 @@ impl Streams {
         }
     }
 
-    /// It has forked, or has not.
+    /// Completes the fork request `id`. `child` is `None` if the fork failed.
     pub fn forked(&self, id: u64, child: Option<u32>) {
         if !self.is_empty() {
             self.replace(Holder::Fork(id), child.map(Holder::Guest));
@@ -371,7 +387,7 @@ impl Streams {
         }
     }
 
-    /// Forgets a connection that nobody has.
+    /// Removes a stream if it has no holders and nothing pending.
     fn clear(&self, known: &mut Known, handle: u64) {
         let stays = |entry: &Entry| {
             !entry.holders.is_empty() || entry.flow.as_ref().is_some_and(|flow| flow.keeps(u64::MAX))
@@ -395,11 +411,12 @@ impl Streams {
             {
                 known.peers.remove(&peer);
             }
-            // Somebody else at home may have it.
+            // Deregister explicitly, since another process at home may keep the file open.
             let _ = epoll::delete(&self.epoll, &flow.file);
             flow.close();
             if entry.inherited || entry.taken_along {
-                // The node may still have it open when a guest moves there with it. That guest must not use room that nobody here keeps.
+                // The node may still have the stream open when a guest migrates there with it. That guest
+                // must not use credit that home no longer honours.
                 known.withdrawn.push((handle, entry.after));
             } else {
                 self.flows.fetch_sub(1, Ordering::AcqRel);
@@ -408,7 +425,7 @@ impl Streams {
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// It gets out of guests' hands.
+    /// Disables read-ahead and write-behind for a stream that is passed to a process at home.
     pub fn give_away(&self, handle: u64) {
         if self.is_empty() {
             return;
@@ -421,7 +438,8 @@ impl Streams {
         }
     }
 
-    /// A deputy has given its connection, which it has not watched since that `course`.
+    /// Starts pushing the state of a stream that a deputy has handed over. `course` is its state when the
+    /// deputy stopped watching it.
     fn begin(&self, handle: u64, file: OwnedFd, course: Course) {
         let peer = rustix::net::getpeername(&file)
             .ok()
@@ -445,7 +463,7 @@ impl Streams {
         if let Err(errno) = epoll::add(&self.epoll, &file, epoll::EventData::new_u64(handle), flags) {
             return debug!("cannot read ahead on a connection: {errno}");
         }
-        // What it is ready for is told of when it is added, and is no news.
+        // Consume epoll's initial readiness report, which is not a new event.
         self.look(known);
         let happened = course_of(file.as_fd()) != course;
         let Some(entry) = known.entries.get_mut(&handle) else {
@@ -465,14 +483,14 @@ impl Streams {
         self.flows.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// The same of what is no connection.
+    /// Starts pushing the state of an inherited pipe, terminal or file.
     fn begin_inherited(&self, known: &mut Known, handle: u64, file: OwnedFd, course: Course) {
         let flow = match input::is_input(file.as_fd()) {
             true => {
                 let input = file.try_clone().ok().and_then(Input::new);
                 Some(match input {
                     Some((input, own)) => Flow::input(own, input),
-                    // Only that something has happened is told: nobody else tells that any more.
+                    // No read-ahead, but events must still be reported, since the deputy no longer does that.
                     None => Flow::new(file, None, false, false),
                 })
             }
@@ -494,7 +512,7 @@ impl Streams {
         if let Some(entry) = known.entries.get_mut(&handle) {
             let is_input = flow.output.is_none();
             let flow = entry.flow.insert(Box::new(flow));
-            // Others may read a pipe, as long as it is not known who has it.
+            // Assume that a pipe has other readers until its holders are known.
             if !entry.own || is_input {
                 flow.give_up();
             }
@@ -504,7 +522,7 @@ impl Streams {
         }
     }
 
-    /// It is known who else has a pipe open that guests read.
+    /// Records the other holders of a pipe that guests read, which enables read-ahead.
     fn know_others(&self, handle: u64, others: Others) {
         let mut known = lock(&self.known);
         let known = &mut *known;
@@ -518,7 +536,8 @@ impl Streams {
         }
     }
 
-    /// A guest goes on elsewhere: others may read what it leaves to the others here. What it has from home that is no connection.
+    /// Handles a guest that migrates away, disabling read-ahead on streams that it shares with remaining
+    /// guests. Returns the handles of its inherited pipes, terminals and files.
     pub fn leaves(&self, pid: u32) -> Vec<u64> {
         if self.is_empty() {
             return Vec::new();
@@ -534,7 +553,7 @@ impl Streams {
             if entry.inherited {
                 inherited.push(handle);
             }
-            // Who else has a pipe that nobody has read yet is found out when somebody does.
+            // The other holders of an unused pipe are determined on its first read.
             let is_untouched = entry.inherited && entry.flow.is_none();
             if entry.holders.len() > 1 && !is_untouched {
                 entry.give_up();
@@ -544,7 +563,7 @@ impl Streams {
         inherited
     }
 
-    /// The guest has read what the node was told of. True if there may be something to tell.
+    /// Discards read-ahead data that the guest has read. Returns whether the node may need an update.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
         self.with_flow(handle, |flow| {
             if count == streams::NOT_HERE {
@@ -554,7 +573,7 @@ impl Streams {
             result
                 .and_then(|count| flow.consume(count))
                 .unwrap_or_else(|errno| {
-                    // The node is wrong, or somebody at home has read what is a guest's.
+                    // Either the node is wrong, or a process at home has read the guest's data.
                     debug!(handle, errno, "data that a guest has read is missing at home");
                     flow.give_up();
                     true
@@ -562,8 +581,9 @@ impl Streams {
         })
     }
 
-    /// Whether a write to a pipe or terminal has to wait until the writer's deputy has finished its earlier orders. If so, the caller asks the deputy to say
-    /// when. Writes to regular files do not wait: other guests may read the file by its name.
+    /// Delays a write to a pipe or terminal until the writer's deputy has finished its earlier commands.
+    /// Returns `true` if the caller must request a confirmation from the deputy. Writes to regular files are
+    /// not delayed, since other guests may read them by name.
     pub fn awaits(&self, handle: u64, writer: &DeputyEntry) -> bool {
         let mut known = lock(&self.known);
         let flow = known
@@ -581,7 +601,7 @@ impl Streams {
         writer.asks_about(order)
     }
 
-    /// A deputy has carried out orders about which it was asked.
+    /// Handles a deputy's confirmation of earlier commands, releasing the output that waited for it.
     pub fn is_done(&self, deputy: &DeputyEntry) {
         if let Some(last) = deputy.has_carried_out() {
             let is_left = |(pid, order): &(u32, u64)| *pid != deputy.pid || *order > last;
@@ -589,10 +609,10 @@ impl Streams {
         }
     }
 
-    /// The guest `writer` has written. True if there may be something to tell.
+    /// Handles write-behind data from the guest `writer`. Returns whether the node may need an update.
     ///
     /// # Errors
-    /// There cannot have been room.
+    /// Fails if the node has far exceeded its write credit.
     pub fn append(&self, handle: u64, writer: Option<u32>, data: &[u8]) -> Result<bool, TooMuch> {
         let (mut result, mut is_taken) = (Ok(()), false);
         let tells = self.with_flow(handle, |flow| {
@@ -618,7 +638,7 @@ impl Streams {
         result.map(|()| tells)
     }
 
-    /// Whether all that a guest has written to its connections is on its way.
+    /// Returns whether all write-behind data on a guest's streams has reached home's kernel.
     pub fn are_clear(&self, pid: u32) -> bool {
         if self.is_empty() {
             return true;
@@ -631,7 +651,7 @@ impl Streams {
         its.all(|entry| entry.flow.as_ref().is_none_or(|flow| flow.is_clear()))
     }
 
-    /// Guests who have a connection.
+    /// Returns the pids of the guests that hold a stream.
     pub fn guests_of(&self, handle: u64) -> Vec<u32> {
         let known = lock(&self.known);
         let holders = known.entries.get(&handle).map(|entry| &entry.holders);
@@ -657,7 +677,7 @@ impl Streams {
         tells
     }
 
-    /// Appends what has happened.
+    /// Appends pending stream updates for the node to `payload`.
     fn tell(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
@@ -685,11 +705,11 @@ impl Streams {
             };
             if !flow.is_clear() && flow.flush() {
                 known.free.push_back(handle);
-                // Whoever listens passes them on.
+                // The event loop forwards the deferred requests.
                 self.call_listener();
             }
             if entry.asked > 0 {
-                // Who polls it meanwhile has to ask again.
+                // A guest that polls the stream meanwhile must ask again.
                 if happened {
                     streams::encode(notes.payload, unknown(handle, entry.after), &[]);
                 }
@@ -723,13 +743,13 @@ impl Streams {
         known.news = left;
     }
 
-    /// Whoever listens looks here.
+    /// Wakes the session's event loop to process streams.
     fn call_listener(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Has `tell` tell until nothing is left, or the others need a turn; false from it says that it cannot now. Whether something is left,
-    /// which whoever listens has to tell.
+    /// Calls `tell` until no updates remain, `ROUNDS_MAX` is reached, or it returns `false` because it cannot
+    /// send now. Returns whether updates remain for the event loop to send.
     pub fn tell_on<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
         self.telling.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);
@@ -741,13 +761,13 @@ impl Streams {
         }
         self.telling.fetch_sub(1, Ordering::AcqRel);
         if !result? {
-            // What has happened meanwhile is said once.
+            // Events are edge-triggered, so remember to retry.
             self.unfinished.store(true, Ordering::Release);
         }
         Ok(self.is_unfinished())
     }
 
-    /// Asks the kernel what has happened.
+    /// Collects pending stream events from epoll.
     fn look(&self, known: &mut Known) {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {
@@ -790,12 +810,12 @@ fn release(locals: &mut HashMap<SocketAddr, u32>, local: SocketAddr) {
     }
 }
 
-/// The same address for the same place, whichever family it was asked in.
+/// Normalizes an IPv4-mapped IPv6 address to IPv4, so that equal endpoints compare equal.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// What the link asks before each frame.
+/// The hook that supplies invalidations and stream updates before each frame on the link.
 #[derive(Debug)]
 pub(super) struct Teller {
     pub facts: Arc<Facts>,
@@ -805,7 +825,7 @@ pub(super) struct Teller {
 
 impl Piggyback for Teller {
     fn piggyback(&self, about: Option<u64>, news: &mut Going) {
-        // What has come on a connection may speak of a change. So changes are looked for later, and go first.
+        // Stream data may refer to a change, so changes are collected after it and sent before it.
         self.streams.tell(&mut news.streams);
         self.facts.piggyback(&mut news.changes);
         if let Some(files) = &self.files {
@@ -815,7 +835,7 @@ impl Piggyback for Teller {
 }
 
 impl Session {
-    /// Asks a deputy for a connection that is to be told of ahead.
+    /// Requests a stream's descriptor from a deputy, to start read-ahead and write-behind.
     pub(super) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
         let id = self
             .pending
@@ -823,7 +843,7 @@ impl Session {
         self.tell(deputy, id, &ToDeputy::ReadAhead { handle }, None)
     }
 
-    /// It has come.
+    /// Starts read-ahead and write-behind on a descriptor that a deputy has sent.
     pub(super) fn begin_stream(
         &self,
         deputy: &Arc<DeputyEntry>,
@@ -852,7 +872,8 @@ impl Session {
         self.tell_streams()
     }
 
-    /// Finds out whether anybody but guests of this session may read a pipe; what else afield has open itself it does not read.
+    /// Checks in the background whether any process other than this session's guests may read a pipe.
+    /// afield's own helper processes never do.
     fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
         let streams = Arc::clone(&self.streams);
         let agent = self.agent.get().and_then(Weak::upgrade);
@@ -870,7 +891,7 @@ impl Session {
         thread.spawn(look).map(drop)
     }
 
-    /// Tells the node what is new of connections.
+    /// Sends pending stream updates to the node.
     pub(super) fn tell_streams(&self) -> Result<(), SessionError> {
         if self.streams.tell_on(|| self.writer.write_ahead())? {
             self.streams.call_listener();

@@ -1,4 +1,5 @@
-//! Inherited pipes, terminals and regular files that a guest writes to. The agent writes to them in the guest's name.
+//! Write-behind for inherited pipes, terminals and regular files. The agent writes to them on the guest's
+//! behalf.
 
 use std::io::IoSlice;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -12,19 +13,20 @@ use rustix::termios::{LocalModes, isatty, tcgetattr};
 
 use crate::sys::object;
 
-/// Bytes that a pipe is made to hold if much is written to it from afar: an ordinary user may have no larger ones.
+/// Capacity to which a pipe with heavy remote traffic is enlarged. This is the limit for unprivileged users.
 pub(super) const PIPE_BYTES: usize = 1 << 20;
 
-/// What may be on its way to a terminal, whose queue takes a few KiB: the rest waits in the agent.
+/// Write credit for a terminal. Its queue holds only a few KiB, and the agent buffers the rest.
 const TERMINAL_BYTES: usize = 32 << 10;
 
-/// What goes to a file before the next look whether there is room on its disk.
+/// Write credit for a regular file between checks of free disk space.
 const FILE_BYTES: usize = 4 << 20;
 
-/// The same after a write that waited for the disk. Meanwhile all guests of the node wait.
+/// Write credit for a regular file after a write blocked on the disk, which stalls all guests of the node.
 const SLOW_FILE_BYTES: usize = 256 << 10;
 
-/// For how long deputies do all writes after such a one: they wait for the disk alone.
+/// How long write-behind is suspended after a slow write. Deputies write meanwhile, blocking only their own
+/// guests.
 const REST: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,19 +36,20 @@ enum Sort {
     File,
 }
 
-/// How to write to an open file without waiting.
+/// State for non-blocking writes to an inherited pipe, terminal or file.
 #[derive(Debug)]
 pub(super) struct Output {
     sort: Sort,
     flags: ReadWriteFlags,
-    /// What may go to a file before the next look.
+    /// The next write credit for a regular file.
     file_bytes: usize,
-    /// When a write last waited for the disk.
+    /// The last time a write blocked on the disk.
     slow_since: Option<Instant>,
 }
 
 impl Output {
-    /// With an open file for it that does not wait; `None` if it is nothing of that kind.
+    /// Prepares `file` for write-behind and returns the descriptor to write to. Returns `None` if the file is
+    /// unsuitable.
     pub fn new(file: OwnedFd) -> Option<(Self, OwnedFd)> {
         let flags = rustix::fs::fcntl_getfl(&file).ok()?;
         if flags.contains(OFlags::PATH) || flags & OFlags::RWMODE == OFlags::RDONLY {
@@ -64,7 +67,7 @@ impl Output {
             _ => return None,
         };
         let (file, flags) = match sort {
-            // Its offset is everybody's.
+            // Do not reopen a regular file, because its offset is shared.
             Sort::File => (file, ReadWriteFlags::empty()),
             Sort::Pipe => without_waiting(file, OFlags::WRONLY)?,
             Sort::Terminal => (reopened(&file, OFlags::WRONLY)?, ReadWriteFlags::empty()),
@@ -78,12 +81,13 @@ impl Output {
         Some((output, file))
     }
 
-    /// Whether the kernel tells when there is room again.
+    /// Returns whether the kernel signals when the output becomes writable.
     pub fn tells(&self) -> bool {
         self.sort != Sort::File
     }
 
-    /// What `fstat` says of it, which programs ask before they print: nothing of a file, whose size changes.
+    /// Returns the output's `fstat` result, which programs query before printing. It is empty for a regular
+    /// file, whose size changes.
     pub fn status(&self, file: BorrowedFd<'_>) -> Vec<u8> {
         match self.sort {
             Sort::File => Vec::new(),
@@ -91,20 +95,20 @@ impl Output {
         }
     }
 
-    /// Whether writers have to wait for its disk themselves.
+    /// Returns whether write-behind is suspended because of a slow disk.
     pub fn is_slow(&self) -> bool {
         self.slow_since.is_some_and(|since| since.elapsed() < REST)
     }
 
-    /// For how many bytes there is room; `None` if only who writes them finds out. So much has been written before. `is_limited`: home's kernel limits
-    /// the size of files for one who has it.
+    /// Returns the write credit in bytes, or `None` if writes must be synchronous. `written` is the total so
+    /// far; `is_limited` reports whether any holder has a file size limit.
     pub fn room(&mut self, file: BorrowedFd<'_>, written: u64, is_limited: impl Fn() -> bool) -> Option<u64> {
         if self.is_slow() {
             return None;
         }
         let room = match self.sort {
             Sort::Pipe => pipe_room(file, written).ok()?,
-            // Who writes from the background is stopped.
+            // With `TOSTOP`, a background writer must be stopped.
             Sort::Terminal if tcgetattr(file).ok()?.local_modes.contains(LocalModes::TOSTOP) => return None,
             Sort::Terminal => TERMINAL_BYTES,
             Sort::File if is_ample(file) && !is_limited() => {
@@ -117,10 +121,10 @@ impl Output {
         Some(room as u64)
     }
 
-    /// Writes what there is room for.
+    /// Writes as much of `data` as fits.
     ///
     /// # Errors
-    /// The errno; `EAGAIN` if there is no room.
+    /// Returns the errno; `EAGAIN` if nothing fits.
     pub fn write(&mut self, file: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
         let began = (self.sort == Sort::File).then(Began::now);
         let mut written = 0;
@@ -150,14 +154,15 @@ fn is_alias(device: u64) -> bool {
     )
 }
 
-/// An open file of one's own for the same: whether the job's waits is for those who have it.
+/// Reopens a file as non-blocking, leaving `O_NONBLOCK` on the job's open file description untouched.
 fn reopened(file: &OwnedFd, access: OFlags) -> Option<OwnedFd> {
     let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
     let flags = access | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::openat(CWD, path, flags, Mode::empty()).ok()
 }
 
-/// How to use a pipe without waiting. One that another user has made cannot be opened again: the kernel is told each time then, if it can be.
+/// Returns a descriptor and flags for non-blocking I/O on a pipe. Another user's pipe cannot be reopened, so
+/// `RWF_NOWAIT` is used instead if the kernel supports it.
 pub(super) fn without_waiting(pipe: OwnedFd, access: OFlags) -> Option<(OwnedFd, ReadWriteFlags)> {
     match reopened(&pipe, access) {
         Some(own) => Some((own, ReadWriteFlags::empty())),
@@ -166,7 +171,7 @@ pub(super) fn without_waiting(pipe: OwnedFd, access: OFlags) -> Option<(OwnedFd,
     }
 }
 
-/// Whether this release of Linux heeds `RWF_NOWAIT` on pipes: since 6.4.
+/// Returns whether a Linux release supports `RWF_NOWAIT` on pipes (6.4 and later).
 fn heeds_nowait(release: &str) -> bool {
     let mut numbers = release
         .split(['.', '-'])
@@ -174,11 +179,11 @@ fn heeds_nowait(release: &str) -> bool {
     (numbers.next(), numbers.next()) >= (Some(6), Some(4))
 }
 
-/// Bytes that a pipe takes, however they are cut up: pages of small writes may be left half empty.
+/// Returns how many bytes a pipe accepts regardless of write sizes. Small writes may leave pages half empty.
 fn pipe_room(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> {
     let mut size = fcntl_getpipe_size(pipe)?;
     if size < PIPE_BYTES && written > size as u64 {
-        // With what all pipes of a user may hold it stays as it is.
+        // At the per-user limit on pipe memory, the size stays unchanged.
         size = fcntl_setpipe_size(pipe, PIPE_BYTES).unwrap_or(size);
     }
     let used = rustix::io::ioctl_fionread(pipe)?;
@@ -186,7 +191,7 @@ fn pipe_room(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> {
     Ok((free / 2).saturating_sub(libc::PIPE_BUF))
 }
 
-/// Whether a process may not have files of any size.
+/// Returns whether a process has a file size limit (`RLIMIT_FSIZE`).
 pub(super) fn is_limited(pid: u32) -> bool {
     let limits = crate::proc::read(&format!("{pid}/limits")).unwrap_or_default();
     let limit = limits.lines().find_map(|line| line.strip_prefix("Max file size"));

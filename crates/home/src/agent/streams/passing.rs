@@ -1,7 +1,8 @@
-//! Requests about connections, on their way to deputies.
+//! Orders requests on streams relative to buffered write-behind data.
 //!
-//! What guests have written to a connection may be more than home's kernel has room for. What is written next waits here until that is gone, and so
-//! does closing. All else goes on as ever: it may be the guest that has to read before its peer does.
+//! Guests may have written more to a connection than home's kernel accepts. Later writes and closes are
+//! deferred until that backlog has drained. All other requests proceed, since the guest may need to read
+//! before its peer does.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,13 +19,13 @@ use super::flow::{Flow, KEPT_BYTES_MAX};
 use super::{Entry, Holder, Known, MOVES_MIN, Ordering, Streams, lock};
 use crate::agent::session::{Session, SessionError};
 
-/// Most requests that wait on one connection.
+/// Maximum number of deferred requests per connection.
 const KEPT_MAX: usize = 4096;
 
-/// For how long is tried to bring a peer that does not read what was written before a connection was closed, in milliseconds.
+/// Timeout in milliseconds for delivering a closed connection's backlog to a peer that is not reading.
 const ORPHAN_MS: u32 = 120_000;
 
-/// A frame that waits until what was written before it is gone.
+/// A frame deferred until earlier writes to its stream have drained.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::agent) struct Waiting {
     pub kind: Kind,
@@ -32,33 +33,33 @@ pub(in crate::agent) struct Waiting {
     pub payload: Vec<u8>,
 }
 
-/// What becomes of a request.
+/// How a request on a stream is to be handled.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::agent) enum Passing {
-    /// The deputy gets it.
+    /// Forward the request to the deputy.
     On,
-    /// The same, and is asked for the connection.
+    /// Forward the request, and ask the deputy for the descriptor to start read-ahead and write-behind.
     Begin,
-    /// It waits here.
+    /// The request has been deferred.
     Kept,
-    /// More waits than can.
+    /// The limit on deferred requests is exceeded.
     TooMuch,
-    /// The connection has failed with this.
+    /// Fail the request with this errno.
     Failed(i32),
-    /// It is done, or will be as soon as what was written is gone. These wanted to write more.
+    /// The shutdown takes effect once the backlog has drained. Holds the deferred writes, which must fail.
     Ended(Vec<Waiting>),
 }
 
-/// Whose guest does not wait any longer.
+/// The state of a stream request when its guest cancelled it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::agent) enum Cancelled {
-    /// A request that waited here.
+    /// The request was still deferred and has been removed.
     Kept(Kind),
-    /// One that goes on at this moment.
+    /// The request is being forwarded to the deputy right now.
     Passing,
 }
 
-/// How a guest has ended.
+/// A guest's exit status and resource usage.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::agent) struct Exit {
     pub pid: u32,
@@ -66,34 +67,35 @@ pub(in crate::agent) struct Exit {
     pub usage: Usage,
 }
 
-/// A request, as far as it matters here.
+/// The properties of a stream request that affect its ordering.
 struct Request<'a> {
     kind: Kind,
     id: u64,
     payload: &'a [u8],
     order: Order,
-    /// It reads, or asks whether that is possible.
+    /// The request is a read or a poll.
     reads: bool,
-    /// It writes, and its caller does not wait.
+    /// The request is a non-blocking transfer.
     is_trial: bool,
-    /// What `shutdown` is to shut.
+    /// The directions that a `shutdown` request closes.
     ends: Shutdown,
 }
 
 impl Flow {
-    /// Whether something waits here until what was written, and asked, before it is through.
+    /// Returns whether request `id` must wait behind buffered data or earlier deferred requests.
     pub(super) fn keeps(&self, id: u64) -> bool {
         let busy = !self.is_clear() || !self.waiting.is_empty() || self.freed.is_some();
         busy && self.freed != Some(id)
     }
 
-    /// What becomes of a request while that is so; `None` if it goes on nevertheless.
+    /// Decides how to handle a request on a stream with a backlog. Returns `None` if it may proceed anyway.
     fn hold_up(&mut self, request: &Request<'_>) -> Option<Passing> {
         let is_full = !self.is_clear();
         Some(match request.order {
-            // What a file is like, and how a terminal is set, depends on what was written before.
+            // Outputs are stricter: file attributes and terminal settings must be ordered after earlier
+            // writes.
             Order::Free if self.output.is_none() || request.reads => return None,
-            // What is no connection cannot be shut, which its deputy says.
+            // `shutdown` on a non-socket goes to the deputy, which reports the error.
             Order::End if is_full && self.output.is_none() => Passing::Ended(self.end(request.ends)),
             _ if self.ends && writes(request.kind, request.payload) => Passing::Failed(libc::EPIPE),
             _ if is_full && request.is_trial && self.awaited.is_empty() => Passing::Failed(libc::EAGAIN),
@@ -101,11 +103,11 @@ impl Flow {
         })
     }
 
-    /// Keeps a request until what goes before it is through.
+    /// Defers a request until everything before it has completed.
     fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Passing {
         self.waiting_bytes += payload.len();
         if self.waiting_bytes > KEPT_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
-            // No guest has so much in flight.
+            // No guest has this much in flight.
             return Passing::TooMuch;
         }
         let payload = payload.to_vec();
@@ -113,7 +115,7 @@ impl Flow {
         Passing::Kept
     }
 
-    /// The next of those that were kept.
+    /// Dequeues the next deferred request.
     fn free(&mut self) -> Option<Waiting> {
         let next = self.waiting.pop_front();
         self.freed = next.as_ref().map(|next| next.id);
@@ -121,7 +123,7 @@ impl Flow {
         next
     }
 
-    /// Those of them that are such do not wait any longer.
+    /// Removes and returns the deferred requests that match `is_such`.
     fn dismiss(&mut self, is_such: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
         let waiting = std::mem::take(&mut self.waiting);
         let (such, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_such);
@@ -130,21 +132,22 @@ impl Flow {
         such
     }
 
-    /// Nobody will have the connection any more. True if its peer is to hear that at once, and nothing of what was written.
+    /// Handles the last close of a connection with a backlog. Returns `true` if a zero `SO_LINGER` demands an
+    /// immediate reset, which discards the backlog.
     fn is_orphaned(&mut self) -> bool {
         if sockopt::socket_linger(&self.file) == Ok(Some(Duration::ZERO)) {
             self.abandon();
             return true;
         }
-        // The kernel tries for about as long with those that nobody has.
+        // The kernel keeps trying for about as long on orphaned sockets.
         let _ = sockopt::set_tcp_user_timeout(&self.file, ORPHAN_MS);
         false
     }
 
-    /// Nothing more is written, which the peer hears behind what has been. Those who wanted to.
+    /// Schedules a write shutdown after the backlog. Returns the deferred writes, which must fail.
     fn end(&mut self, how: Shutdown) -> Vec<Waiting> {
         if how == Shutdown::Both {
-            // It may have broken.
+            // The connection may already be broken.
             let _ = rustix::net::shutdown(&self.file, Shutdown::Read);
         }
         self.ends = true;
@@ -153,7 +156,7 @@ impl Flow {
     }
 }
 
-/// Whether a frame wants something to be written.
+/// Returns whether a frame is a write or send request.
 fn writes(kind: Kind, payload: &[u8]) -> bool {
     kind == Kind::Handle
         && wire::split::<HandleHeader>(payload, "operation").is_ok_and(|(header, _)| {
@@ -165,7 +168,7 @@ fn writes(kind: Kind, payload: &[u8]) -> bool {
 }
 
 impl Known {
-    /// Whether the kernel does not have all that a guest, or a child of it that has ended, has written to its job's outputs.
+    /// Returns whether output from a guest or its exited children is still buffered in the agent.
     fn owes_output(&self, pid: u32) -> bool {
         let mut flows = self.entries.values().filter_map(|entry| entry.flow.as_ref());
         flows.any(|flow| flow.output.is_some() && !flow.is_clear() && flow.writers.contains(&pid))
@@ -173,7 +176,7 @@ impl Known {
 }
 
 impl Streams {
-    /// A call is about to go to a deputy.
+    /// Orders a system call against its stream's backlog before it is forwarded to a deputy.
     pub fn pass_call(&self, header: &CallHeader, id: u64, payload: &[u8]) -> Passing {
         if self.is_empty() {
             return Passing::On;
@@ -215,7 +218,7 @@ impl Streams {
         })
     }
 
-    /// An operation that is answered is about to go to a deputy.
+    /// Orders a handle operation that expects a reply against its stream's backlog before it is forwarded.
     pub fn pass_operation(&self, op: HandleOp, header: &HandleHeader, id: u64, payload: &[u8]) -> Passing {
         if self.is_empty() {
             return Passing::On;
@@ -238,7 +241,8 @@ impl Streams {
         let mut failed = None;
         let passing = self.pass(header.handle.get(), &request, |entry| {
             if op == HandleOp::Receive && header.argument.get() & libc::MSG_OOB as u64 != 0 {
-                // What the kernel says of how much there is ends at its mark, which is not seen any more when the byte has been read.
+                // The kernel's count of readable bytes stops at the urgent mark, which is undetectable once
+                // the urgent byte has been read.
                 entry.give_up();
             }
             if moves {
@@ -283,7 +287,7 @@ impl Streams {
         Passing::On
     }
 
-    /// A deputy's last descriptor is about to be closed. True if that waits here.
+    /// Handles the close of a deputy's last descriptor for a stream. Returns `true` if the close is deferred.
     pub fn pass_close(&self, handle: u64, pid: u32, payload: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -294,7 +298,7 @@ impl Streams {
         {
             let is_last = entry.holders.len() <= 1;
             if !is_last || !flow.is_orphaned() {
-                // Of those there are few.
+                // Closes are too few to matter for the limit.
                 return flow.keep((Kind::Handle, 0, payload)) == Passing::Kept;
             }
             known.free.push_back(handle);
@@ -307,7 +311,8 @@ impl Streams {
         false
     }
 
-    /// A message is about to go to a deputy that gives a connection away: what guests have written to that goes before. What becomes of it, if it does not go on.
+    /// Defers a message that passes a connection's descriptor until that connection's backlog has drained.
+    /// Returns `None` if the message may proceed.
     pub fn pass_gift(
         &self,
         id: u64,
@@ -331,7 +336,7 @@ impl Streams {
         Ok(None)
     }
 
-    /// A guest does not wait any longer for the answer to a request.
+    /// Cancels a request if it is deferred or just being forwarded.
     pub fn cancel(&self, id: u64) -> Option<Cancelled> {
         if self.is_empty() {
             return None;
@@ -349,7 +354,7 @@ impl Streams {
         Some(Cancelled::Kept(kept.kind))
     }
 
-    /// The answer to something is about to go to the node: what is to be told of the connection goes first.
+    /// Records that a request is about to be answered, so that its stream's update precedes the reply.
     pub fn answered(&self, id: u64) {
         if self.is_empty() {
             return;
@@ -368,8 +373,8 @@ impl Streams {
         }
     }
 
-    /// Keeps a job's end until what its guests have written to its outputs is there. False if that is so, or another guest is to wait for this one: then
-    /// that one's end is kept in its place.
+    /// Defers a job's exit until its guests' output has been written. Returns `false` if the exit may
+    /// proceed. If the parent is a guest, the parent's exit is deferred instead.
     pub fn keep_exit(&self, exit: Exit) -> bool {
         if self.is_empty() {
             return false;
@@ -382,7 +387,7 @@ impl Streams {
                 && !flow.is_clear()
                 && flow.writers.contains(&exit.pid)
             {
-                // A deputy that is awaited may itself wait for a child's end.
+                // Avoid a deadlock: an awaited deputy may itself be waiting for a child's exit.
                 flow.awaited.clear();
                 if flow.flush() {
                     known.free.push_back(handle);
@@ -407,7 +412,7 @@ impl Streams {
             }
             return false;
         }
-        // These signals end a job even if nobody reads what it prints.
+        // These signals terminate a job even if its output is not being read.
         let ends = [libc::SIGKILL, libc::SIGTERM, libc::SIGHUP];
         if libc::WIFSIGNALED(exit.status) && ends.contains(&libc::WTERMSIG(exit.status)) {
             return false;
@@ -416,7 +421,7 @@ impl Streams {
         true
     }
 
-    /// The ends that need not wait any longer.
+    /// Removes and returns the deferred exits whose output has been written.
     pub(super) fn free_exits(&self) -> Vec<Exit> {
         let mut known = lock(&self.known);
         let exits = std::mem::take(&mut known.exits);
@@ -425,7 +430,7 @@ impl Streams {
         free
     }
 
-    /// The next frame that had to wait and may go on, now that the one before it has.
+    /// Returns the next deferred frame that may proceed. The previous one must have been forwarded.
     pub(super) fn next_free(&self) -> Option<Waiting> {
         let mut known = lock(&self.known);
         let next = self.free(&mut known);
@@ -451,14 +456,14 @@ impl Streams {
         }
     }
 
-    /// Whether the guest has stopped to wait for what has just gone on.
+    /// Returns whether the guest cancelled a deferred request while it was being forwarded.
     fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.known).passing == Some((id, true))
     }
 }
 
 impl Session {
-    /// Something has happened to connections.
+    /// Handles stream events: sends updates, and releases deferred requests and exits.
     pub(in crate::agent) fn hear_streams(self: &Arc<Self>) -> Result<(), SessionError> {
         self.streams.tell_on(|| self.writer.write_ahead())?;
         while let Some(waiting) = self.streams.next_free() {
@@ -474,7 +479,7 @@ impl Session {
         Ok(())
     }
 
-    /// A guest has shut a connection for writing, before home's kernel has all that was written.
+    /// Completes a guest's `shutdown` of a connection that still has a backlog, failing the deferred writes.
     pub(in crate::agent) fn end_stream(&self, id: u64, writers: Vec<Waiting>) -> Result<(), SessionError> {
         for writer in writers {
             self.break_pipe(writer.id, &writer.payload)?;
@@ -482,7 +487,7 @@ impl Session {
         self.fail_call(id, 0)
     }
 
-    /// Answers who writes to a connection that is shut.
+    /// Fails a write to a shut-down connection with `EPIPE`.
     pub(in crate::agent) fn break_pipe(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
         let (header, _) = wire::split::<HandleHeader>(payload, "operation")?;
         let is_quiet = header.op.get() == HandleOp::Send as u32

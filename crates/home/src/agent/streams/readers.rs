@@ -1,24 +1,28 @@
-//! Finds the other processes at home that have an inherited pipe open for reading. The shell that started a job is one: it reads its standard input again
-//! when the job, or another child, has ended.
+//! Finds other processes at home that have an inherited pipe open for reading. An example is the shell that
+//! started the job, which reads its standard input again once the job or another child exits.
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
-/// Where in the kernel who waits for a child does so.
+/// The `wchan` of a process that is waiting for a child.
 const WAITS: &[u8] = b"do_wait";
 
-/// Processes that have a pipe open and wait for a child: `/proc/PID/wchan` of each.
+/// The `/proc/PID/wchan` files of other processes that hold a pipe but are waiting for a child.
 #[derive(Debug, Default)]
 pub(super) struct Others(Vec<File>);
 
 impl Others {
-    /// Looks for processes that have the pipe open for reading. Processes of afield itself are ignored; guests count only if they have both ends. `None` if one of
-    /// the others may read the pipe now, or any process has both ends: such a pipe holds the tokens of `make`, of which each belongs to whoever takes it first. Descriptors of other users' processes cannot be
-    /// seen; one that inherited the pipe from the same shell, such as `sudo`, waits for the job.
+    /// Finds the processes that have `pipe` open for reading. afield's own processes are ignored, and guests
+    /// count only if they hold both ends.
     ///
-    /// Must not run on a thread that serves guests: `/proc` of a process in `execve` blocks, and that process may be a guest that waits for this thread.
+    /// Returns `None` if another process may read the pipe now, or if any process holds both ends, as with a
+    /// `make` jobserver, whose tokens go to the first reader. Other users' descriptors are invisible, but a
+    /// process that inherited the pipe from the same shell, such as `sudo`, waits for the job.
+    ///
+    /// Must not run on a thread that serves guests: reading `/proc` for a process in `execve` blocks, and
+    /// that process may be a guest waiting for this thread.
     pub fn of(pipe: &OwnedFd, is_guest: impl Fn(u32) -> bool, is_own: impl Fn(u32) -> bool) -> Option<Self> {
         let name = name_of(pipe.as_fd())?;
         let uses = |pid: u32| {
@@ -46,7 +50,7 @@ impl Others {
         others.wait().then_some(others)
     }
 
-    /// Whether all of them still wait, or have ended.
+    /// Returns whether all other holders of the pipe are still waiting for a child or have exited.
     pub fn wait(&self) -> bool {
         let mut place = [0; 64];
         self.0.iter().all(|wchan| match wchan.read_at(&mut place, 0) {
@@ -56,7 +60,8 @@ impl Others {
     }
 }
 
-/// What a pipe is called, if it has no name by which anybody could open it at any time.
+/// Returns the `pipe:[inode]` name of an anonymous pipe. Returns `None` for a FIFO, which any process could
+/// open later.
 pub(super) fn name_of(pipe: BorrowedFd<'_>) -> Option<PathBuf> {
     let name = std::fs::read_link(format!("/proc/thread-self/fd/{}", pipe.as_raw_fd())).ok()?;
     name.to_str()
@@ -64,7 +69,7 @@ pub(super) fn name_of(pipe: BorrowedFd<'_>) -> Option<PathBuf> {
         .then_some(name)
 }
 
-/// What a process may do with a pipe.
+/// The access that a process has to a pipe.
 #[derive(Debug, Default)]
 struct Uses {
     reads: bool,
@@ -72,7 +77,7 @@ struct Uses {
 }
 
 impl Uses {
-    /// It has this descriptor of the pipe.
+    /// Adds the access mode of the process's descriptor `number`.
     fn add(&mut self, pid: u32, number: &str) {
         let information = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}")).unwrap_or_default();
         let flags = information.lines().find_map(|line| line.strip_prefix("flags:"));
@@ -85,7 +90,7 @@ impl Uses {
     }
 }
 
-/// Whether a process is one of afield's own.
+/// Returns whether a process runs the afield executable.
 pub(super) fn is_afield(pid: u32) -> bool {
     let program =
         |pid: &str| std::fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino()));
@@ -104,7 +109,7 @@ mod tests {
         let own = |pid| pid == std::process::id();
         let pipe = OwnedFd::from(reader);
         let others_of = || Others::of(&pipe, |_| false, own);
-        // Until then a child of another test has all that this process has.
+        // Another test's child holds all of this process's descriptors until it calls `execve`.
         while others_of().is_none() {
             std::thread::yield_now();
         }
@@ -123,7 +128,7 @@ mod tests {
         assert!(others_of().is_none());
         reading.kill().unwrap();
         reading.wait().unwrap();
-        // The child waits for a file of its own to end, which is this test's.
+        // The shell's child waits for EOF on a separate pipe that this test holds.
         let (held, holder) = std::io::pipe().unwrap();
         let mut shell = Command::new("sh");
         shell

@@ -1,4 +1,4 @@
-//! Connections as the node is told of them, with a peer that is this test.
+//! Tests of the stream updates sent to the node. The test acts as the connection's peer.
 
 mod full;
 mod inherited;
@@ -25,7 +25,7 @@ const PID: u32 = 42;
 const IN: u32 = libc::POLLIN as u32;
 const OUT: u32 = libc::POLLOUT as u32;
 
-/// A guest's end, which the deputy has, and its peer's.
+/// Returns a TCP connection's guest end, as the deputy would hold it, and its peer end.
 fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -36,7 +36,8 @@ fn pair() -> (TcpStream, TcpStream) {
     (guest, peer)
 }
 
-/// Waits until nobody has the other end: children of other tests have all descriptors of this process for a moment.
+/// Waits until the other end is fully closed. Other tests' children briefly hold all of this process's
+/// descriptors.
 fn await_hang_up(end: impl AsFd) {
     let over = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
     while !ready_for(end.as_fd(), PollFlags::RDHUP).intersects(over) {
@@ -64,7 +65,7 @@ fn is_clear(streams: &Streams) -> bool {
     flow.is_some_and(|flow| flow.is_clear())
 }
 
-/// Writes more than there is room for as long as the peer does not read: how much.
+/// Writes until a backlog remains while the peer is not reading. Returns the number of bytes written.
 fn fill(streams: &Streams, guest: &TcpStream) -> usize {
     let mut written = 0;
     loop {
@@ -133,7 +134,7 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     let mut rest = [0; 100];
     assert_eq!(guest.peek(&mut rest).unwrap(), 5);
     assert_eq!(&rest[..5], b"there");
-    // What the node asks makes void what it was told: all is told again.
+    // A request invalidates the node's state, so a full update follows.
     assert_eq!(ask(&streams, HandleOp::Ioctl, 99), Passing::On);
     assert_eq!(told(&streams), []);
     streams.answered(99);
@@ -141,7 +142,7 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     let news = only(&payload);
     assert_eq!((news.data, news.head.flags.get()), (&b"there"[..], WHOLE));
     assert_eq!(news.head.after.get(), 99);
-    // More than there is cannot have been read.
+    // The node claims to have read more than exists.
     assert!(streams.consume(HANDLE, 1 << 40));
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
 }
@@ -212,7 +213,7 @@ fn what_is_written_arrives_and_counts() {
     assert_eq!(&bytes, b"answer");
     assert_eq!(ask(&streams, HandleOp::Poll, 50), Passing::On);
     streams.answered(50);
-    // The room is as before, behind what was written.
+    // The same credit is granted on top of what was written.
     assert_eq!(only(&told(&streams)).head.limit.get(), before + cost(6));
 }
 
@@ -244,7 +245,7 @@ fn what_finds_no_room_goes_before_all_that_follows() {
         }
         assert_eq!(ask(&streams, HandleOp::Write, waiting.id), Passing::On);
         if passed.len() == 1 {
-            // Whatever comes meanwhile waits for its turn.
+            // New requests queue behind the deferred ones.
             assert_eq!(ask(&streams, HandleOp::Write, 62), Passing::Kept);
         }
     }
@@ -262,7 +263,7 @@ fn why_a_connection_has_broken_is_for_the_next_call_to_say() {
     told(&streams);
     fill(&streams, &guest);
     assert_eq!(ask(&streams, HandleOp::Write, 60), Passing::Kept);
-    // Reset, with something on its way.
+    // Reset the connection with data in flight.
     rustix::net::sockopt::set_socket_linger(&peer, Some(std::time::Duration::ZERO)).unwrap();
     drop(peer);
     while !is_clear(&streams) {
@@ -282,7 +283,7 @@ fn what_guests_have_both_ends_of_is_not_written_behind() {
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
     assert!(only(&told(&streams)).head.limit.get() > 0);
-    // The other end becomes a guest's: of another process, under whatever handle.
+    // Another guest acquires the other end, under a different handle.
     streams.connected(PID + 1, HANDLE + 1, peer.local_addr().ok(), false);
     assert_eq!(only(&told(&streams)).head.limit.get(), 0);
     drop(peer);
@@ -305,7 +306,7 @@ fn a_connection_ends_with_the_last_who_has_it() {
     assert!(!streams.pass_close(HANDLE, PID + 1, b""));
     assert!(is_open(&mut peer) && !streams.is_empty());
     streams.let_go(HANDLE, Holder::Agent);
-    // The child of another test has the socket, too, until it executes its program.
+    // Another test's child also holds the socket until it calls `execve`.
     peer.set_read_timeout(Some(std::time::Duration::from_secs(20)))
         .unwrap();
     assert!(!is_open(&mut peer) && streams.is_empty());
@@ -319,7 +320,7 @@ fn a_connection_that_lingers_holds_up_nobody() {
     rustix::net::sockopt::set_socket_linger(&guest, Some(time)).unwrap();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    // More than the peer, who does not read, has room for.
+    // Write more than the peer, which is not reading, can buffer.
     guest.set_nonblocking(true).unwrap();
     while (&guest).write(&[0; 65536]).is_ok() {}
     drop(guest);
@@ -366,7 +367,7 @@ fn what_was_seen_before_the_kernel_said_so_is_told_once() {
     arrive(&mut peer, 3);
     assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
     assert_eq!(told(true), []);
-    // Also if some is there already.
+    // This also holds if unread data is already present.
     arrive(&mut peer, 6);
     assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
     assert_eq!(told(true), []);
@@ -385,7 +386,7 @@ fn who_has_the_connection_is_told_how_much_has_come() {
     let streams = Streams::new(Some(Arc::new(fd_channel))).unwrap();
     peer.write_all(b"ab").unwrap();
     begin(&streams, &guest);
-    // Nothing keeps it open before the node hears of it.
+    // The socket is not put in the channel, which would keep it open, before the first update.
     assert!(node.take().unwrap().is_none());
     let come = || {
         let payload = told(&streams);
@@ -401,14 +402,14 @@ fn who_has_the_connection_is_told_how_much_has_come() {
     let mut bytes = [0; 10];
     assert_eq!(there.read(&mut bytes[..3]).unwrap(), 3);
     peer.write_all(b"more").unwrap();
-    // It is said what has come, not what there is.
+    // The update counts the bytes received, not the bytes still unread.
     assert_eq!(come(), (EVENT | HERE, Some(11)));
     assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
     assert_eq!((&guest).read(&mut bytes[..2]).unwrap(), 2);
     assert_eq!(told(&streams), []);
     streams.answered(90);
     assert_eq!(come(), (WHOLE | HERE, Some(6)));
-    // The node lets go of it.
+    // The node closes its copy of the socket.
     drop(there);
     assert!(streams.consume(HANDLE, streams::NOT_HERE));
     let payload = told(&streams);
@@ -442,7 +443,7 @@ fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
     await_hang_up(&guest);
     guest.shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
-    // On its way when that was told.
+    // This report was in flight when the invalidation was sent.
     assert!(!streams.consume(HANDLE, 2));
     assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
     let mut rest = [0; 10];
@@ -478,7 +479,7 @@ fn what_cannot_be_told_at_once_is_not_forgotten() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    // Somebody else is writing to the link.
+    // Another thread is writing to the link.
     let busy = || Ok::<_, ()>(false);
     assert_eq!(streams.tell_on(busy), Ok(true));
     let mut payload = Vec::new();
@@ -492,7 +493,7 @@ fn what_cannot_be_told_at_once_is_not_forgotten() {
     let mut come = 0;
     let mut turns = 0;
     while come < count {
-        // Each time it is only the second attempt that finds room.
+        // In each round, only the second attempt finds the link free.
         assert_eq!(streams.tell_on(busy), Ok(true));
         assert!(streams.is_unfinished());
         let mut payload = Vec::new();
@@ -530,7 +531,7 @@ fn a_connection_with_urgent_data_is_not_told_of_any_more() {
     told(&streams);
     rustix::net::send(&peer, b"!", rustix::net::SendFlags::OOB).unwrap();
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
-    // It is read, and its mark is still there: what the kernel says of how much there is ends at that.
+    // The urgent mark remains after the byte is read, and the kernel's count of readable bytes stops there.
     rustix::net::recv(&guest, &mut [0; 1][..], rustix::net::RecvFlags::OOB).unwrap();
     (&peer).write_all(b"behind it").unwrap();
     assert_eq!(ask(&streams, HandleOp::Poll, 60), Passing::On);
@@ -538,7 +539,7 @@ fn a_connection_with_urgent_data_is_not_told_of_any_more() {
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
 }
 
-/// Changes files, and then writes to a guest, while the agent looks for changes.
+/// Simulates a process that changes files and then writes to a guest while the agent is collecting changes.
 #[derive(Debug)]
 struct Changer(TcpStream, TcpStream);
 

@@ -1,4 +1,4 @@
-//! Nodes and deputies that do not behave, and links that end.
+//! Tests with misbehaving nodes and deputies, and with links that close.
 
 use afield_rpc::CallError;
 use afield_rpc::endpoint::Connection;
@@ -19,7 +19,7 @@ fn a_deputy_that_does_not_read_holds_up_nobody() {
     assert_eq!(other.frame().unwrap().id, 100);
     other.answer(Kind::CallReply, 100, 0);
     assert_eq!(node.result(Kind::CallReply, 100), 0);
-    // It gets everything when it reads again.
+    // The deputy receives everything once it reads again.
     let mut stuck = stuck;
     for id in 0..10 {
         let frame = stuck.frame().unwrap();
@@ -79,7 +79,7 @@ fn a_hostile_node_loses_its_session() {
                 let mut head = [0u8; size_of::<HandleHeader>()];
                 head[..4].copy_from_slice(&pid.to_le_bytes());
                 head[4] = HandleOp::Write as u8;
-                // Contents elsewhere.
+                // Claim that the data is in the shared memory area.
                 head[44] = 1;
                 node.writer.write_frame(Kind::Handle, 0, &[&head]).unwrap();
             },
@@ -126,7 +126,7 @@ fn a_hostile_node_loses_its_session() {
             "signal 9 is not a terminal stop signal",
         ),
         (
-            // The same message again, as somebody would who has heard it.
+            // Replay a message, as an eavesdropper would.
             |node, pid| {
                 let operations = afield_link::control::HOME_INTERFACE.operations;
                 let unsupported = operations.iter().position(|row| row.name == "unsupported");
@@ -175,7 +175,7 @@ fn a_hostile_node_loses_its_session() {
         attack(&node, deputy.pid);
         node.expect_refusal(deputy, why);
     }
-    // One id twice.
+    // Use the same request id twice.
     let mut node = Node::new();
     let mut deputy = node.start_job(4_000_050);
     node.call(1, deputy.pid);
@@ -184,7 +184,8 @@ fn a_hostile_node_loses_its_session() {
     node.expect_refusal(deputy, "reused while outstanding");
 }
 
-/// A node that ends says how its guests ended, and closes. Who finds that nothing can be sent to it has not read that.
+/// An exiting node reports its guests' exits and then closes the link. A send failure must not discard those
+/// unread reports.
 #[test]
 fn what_a_node_said_before_its_end_counts() {
     let mut node = Node::new();
@@ -235,7 +236,7 @@ fn the_end_of_the_link_is_told() {
     assert!(matches!(deputy.frame(), Err(ChannelError::Closed)));
 }
 
-/// Guests that there should not be are ended; others are not.
+/// Guests without a deputy are killed, and other guests are left alone.
 #[test]
 fn guests_without_deputies_are_ended() {
     let mut node = Node::new();
@@ -248,7 +249,7 @@ fn guests_without_deputies_are_ended() {
     assert_eq!(deputy.frame().unwrap().id, 1);
 }
 
-/// A job that comes to a session whose node takes nothing any more.
+/// A job that joins a session whose node has closed the link is notified of the failure.
 #[test]
 fn who_comes_too_late_is_told() {
     let coherence = Coherence::start().unwrap();
@@ -260,7 +261,7 @@ fn who_comes_too_late_is_told() {
     let (ours, theirs) = UnixStream::pair().unwrap();
     ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let pid = 4_000_080;
-    // Of what its program needs the node would be told first.
+    // The first write to the link is the prefetch for this program.
     let request = request("/bin/sh");
     if let Err(error) = session.start_job(
         explain::Job::new(pid, None),

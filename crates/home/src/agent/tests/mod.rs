@@ -1,4 +1,4 @@
-//! A session with a node that is made up, and deputies that are played.
+//! Tests of a session with a mock node and mock deputies.
 
 mod hostile;
 
@@ -30,7 +30,7 @@ use crate::messages::{FromDeputy, RunRequest, ToDeputy};
 use crate::runtime::RuntimeDir;
 use afield_export::mounts::Told;
 
-/// The node's end of a session.
+/// A mock node at the other end of a session.
 struct Node {
     session: Arc<Session>,
     reader: Reader,
@@ -40,7 +40,7 @@ struct Node {
     heard: Heard,
 }
 
-/// What home asks for, as it comes; and the guests that there are.
+/// The mock node's queue of calls from home, and the pids of its guests.
 #[derive(Default)]
 struct Heard(Mutex<VecDeque<Said>>, Mutex<Vec<u32>>);
 
@@ -49,7 +49,7 @@ enum Said {
     Start(Box<Spawn>, Answer<Result<(), SpawnError>>),
     Signal(u32, Vec<u8>),
     Kill(u32),
-    /// What no test looks at closely.
+    /// Any other call, recorded as text.
     Other(String),
 }
 
@@ -253,7 +253,7 @@ impl Asked for Heard {
     }
 }
 
-/// What the user of a job wants to be executed.
+/// Builds a request to run `program`.
 fn request(program: &str) -> RunRequest {
     let spawn = Spawn {
         pid: 1,
@@ -363,12 +363,12 @@ impl Node {
         }
     }
 
-    /// A job whose deputy is played by the test.
+    /// Starts a job with a mock deputy.
     fn start_job(&mut self, pid: u32) -> Played {
         self.start_job_that(pid, Ok(()))
     }
 
-    /// One that starts, or fails, like this.
+    /// Starts a job for which the mock node reports `outcome`.
     fn start_job_that(&mut self, pid: u32, outcome: Result<(), SpawnError>) -> Played {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -399,7 +399,7 @@ impl Node {
         played
     }
 
-    /// Nothing has come that was not asked for, and everything has been heard.
+    /// Waits until home has processed all earlier frames, and asserts that no unexpected call arrived.
     fn ping(&mut self) {
         let ping = self.home.begin_ping().unwrap();
         self.wait(ping);
@@ -410,7 +410,7 @@ impl Node {
         self.home.begin_fork(pid, 17, false, true).unwrap()
     }
 
-    /// Reads until an answer has come.
+    /// Reads frames until the reply to `pending` arrives.
     fn wait<T: serde::de::DeserializeOwned>(&mut self, mut pending: Pending<T, Remote<Writer>>) -> T {
         loop {
             if let Some(result) = pending.poll() {
@@ -432,7 +432,7 @@ impl Node {
         self.reader.read_frame().unwrap()
     }
 
-    /// What home asks next.
+    /// Returns home's next call to the node.
     fn control(&mut self) -> Said {
         loop {
             if let Some(said) = lock(&self.heard.0).pop_front() {
@@ -475,18 +475,18 @@ impl Node {
             .unwrap();
     }
 
-    /// The result of the next frame, which answers `id`.
+    /// Returns the result in the next frame, which must be the reply to `id`.
     fn result(&mut self, kind: Kind, id: u64) -> i64 {
         let frame = self.frame();
         assert_eq!((frame.kind, frame.id), (kind, id));
-        // Both kinds of replies begin with it.
+        // Both kinds of reply begin with the result.
         i64::from_le_bytes(*frame.payload.first_chunk().unwrap())
     }
 
-    /// The session ends, and its deputy is told.
+    /// Asserts that the session ends and the deputy is given a reason containing `why`.
     fn expect_refusal(mut self, mut deputy: Played, why: &str) {
         let mut message = deputy.told().1;
-        // What was right about it may have been done before.
+        // The valid part of the input may have produced notices first.
         while matches!(message, ToDeputy::Notice(_)) {
             message = deputy.told().1;
         }
@@ -506,7 +506,7 @@ impl Node {
 
 type Fork = Pending<Result<u32, i32>, Remote<Writer>>;
 
-/// A deputy that the test plays.
+/// A mock deputy, driven by the test.
 struct Played {
     pid: u32,
     channel: UnixStream,
@@ -560,7 +560,7 @@ fn calls_and_signals_cross_in_order() {
         assert_eq!((pid, info), (deputy.pid, vec![id as u8; 128]));
         assert_eq!(node.result(Kind::CallReply, id), id as i64 * 3);
     }
-    // What was not asked is not passed on.
+    // Unsolicited replies are not forwarded.
     deputy.answer(Kind::CallReply, 999, 1);
     deputy.answer(Kind::HandleReply, 999, 1);
     node.ping();
@@ -593,7 +593,7 @@ fn everything_outstanding_is_answered_when_a_deputy_dies() {
     answered.sort_unstable();
     assert_eq!(answered, [1, 2 | FILE_ID]);
     assert_eq!(fork.poll(), Some(Ok(Err(libc::ESRCH))));
-    // And so is what comes late, by which nobody goes on.
+    // Late requests are answered too, after a kill so that the guest does not resume.
     node.call(5, pid);
     assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
     assert_eq!(node.result(Kind::CallReply, 5), -i64::from(libc::EINTR));
@@ -636,7 +636,7 @@ fn forks_exits_and_usage() {
     assert!(matches!(child.told().1, ToDeputy::Exit { status: 256 }));
     drop(child);
     parent.tell(0, &FromDeputy::Reaped { pid: 4_000_004 });
-    // What the child used counts for the parent; and no `Kill` was sent for it.
+    // The child's usage is added to the parent's, and no `Kill` was sent for the child.
     node.ping();
     let total = |node: &Node| {
         let entry = node.session.deputy(4_000_003).unwrap();
@@ -649,7 +649,7 @@ fn forks_exits_and_usage() {
     }
 }
 
-/// The node has told a guest what has become of its child.
+/// When a guest reaps a child on the node, its deputy reaps the child's deputy.
 #[test]
 fn a_parent_is_told_to_wait() {
     let mut node = Node::new();
@@ -668,7 +668,7 @@ fn a_parent_is_told_to_wait() {
     };
     node.home.exit(child.pid, 0, usage).unwrap();
     node.home.reap(parent.pid, child.pid).unwrap();
-    // A child's child that nobody has: nothing comes of it.
+    // Reaping an unknown grandchild has no effect.
     node.home.reap(child.pid, 4_000_012).unwrap();
     assert!(matches!(parent.told().1, ToDeputy::ChildUsage { .. }));
     assert!(matches!(parent.told().1, ToDeputy::Reap { pid: 4_000_011 }));
@@ -680,7 +680,7 @@ fn a_parent_is_told_to_wait() {
     assert_eq!(parent.frame().unwrap().kind, Kind::Call);
 }
 
-/// Has a deputy, or a spare, make this spare.
+/// Makes the mock deputy `owner` pre-fork a deputy with this pid.
 fn prepare(node: &mut Node, owner: &mut Played, pid: u32) -> Played {
     let (round, message) = owner.told();
     assert!(matches!(message, ToDeputy::Prepare), "{message:?}");
@@ -707,7 +707,7 @@ fn a_spare_is_used_or_given_back() {
     let mut first = prepare(&mut node, &mut parent, 4_000_081);
     let second = prepare(&mut node, &mut parent, 4_000_082);
     assert_eq!(node.session.processes().len(), 1);
-    // The first has one as well, and so on.
+    // The first spare gets a spare of its own.
     let below = prepare(&mut node, &mut first, 4_000_083);
 
     node.home.forked(pid, first.pid).unwrap();
@@ -723,13 +723,13 @@ fn a_spare_is_used_or_given_back() {
 
     node.home.unfork(pid, second.pid).unwrap();
     assert!(matches!(parent.told().1, ToDeputy::EndSpare { pid: 4_000_082 }));
-    // Whoever forks with what there is no more has forked in vain.
+    // A child forked with a nonexistent spare is killed.
     for (parent, gone) in [(pid, second.pid), (pid, 4_000_089)] {
         node.home.forked(parent, gone).unwrap();
         assert!(matches!(node.control(), Said::Kill(killed) if killed == gone));
     }
 
-    // Before somebody waits for children there are no others.
+    // Spares are terminated before their parent waits for children.
     let child = node.session.deputy(first.pid).unwrap();
     node.session.end_spares(&child).unwrap();
     assert!(matches!(first.told().1, ToDeputy::EndSpares));

@@ -1,4 +1,4 @@
-//! Forwarded calls, waiting, cancelling.
+//! Tests of forwarded calls, blocking and cancellation.
 
 use afield_abi::syscalls::nr;
 use afield_link::wire::Usage;
@@ -15,7 +15,7 @@ fn calls_are_made_in_the_deputy() {
     let (result, bytes) = deputy.call_answer(id);
     assert_eq!((result, bytes.len()), (0, 390));
     assert!(bytes.starts_with(b"Linux\0"));
-    // Not home's, not as the table says, and unknown: answered, and told.
+    // A non-forwardable call, a wrong buffer size and an unknown number each fail and are logged.
     for (number, buffers, errno) in [
         (nr::OPENAT, vec![], libc::EINVAL),
         (nr::UNAME, vec![output(0, 391)], libc::EFAULT),
@@ -39,7 +39,7 @@ fn a_child_is_waited_for_with_what_its_guest_used() {
         switches: (7, 8),
     };
     let any = -1i64 as u64;
-    // Nothing yet, and asked not to wait.
+    // `WNOHANG` while no child has exited.
     let id = parent.call(
         nr::WAIT4,
         [any, 1, libc::WNOHANG as u64, 0, 0, 0],
@@ -51,7 +51,7 @@ fn a_child_is_waited_for_with_what_its_guest_used() {
         [any, 1, 0, 1, 0, 0],
         &[in_out(1, &[0; 4]), in_out(3, &[0; 144])],
     );
-    // Others go on meanwhile.
+    // Other calls proceed while that one blocks.
     assert_eq!(parent.simple(nr::GETPPID, [0; 6]), i64::from(std::process::id()));
     parent.tell(
         &ToDeputy::ChildUsage {
@@ -121,7 +121,7 @@ fn waitid_reports_and_leaves_alone() {
     assert_eq!(parent.call_answer(id).0, -i64::from(libc::ECHILD));
 }
 
-/// However a cancellation falls relative to the call's beginning and end, the call is answered, once.
+/// A call gets exactly one reply, however the cancellation races with its start and end.
 #[test]
 fn cancelled_calls_are_answered_once() {
     let mut deputy = Fake::start(&[]);
@@ -136,12 +136,12 @@ fn cancelled_calls_are_answered_once() {
             std::hint::spin_loop();
         }
         if round % 3 == 0 {
-            // Of something unknown: without effect.
+            // Cancelling an unknown id has no effect.
             deputy.cancel(id + 1000);
         }
         deputy.cancel(id);
         assert_eq!(deputy.call_answer(id), (EINTR, vec![]));
-        // Too late: without effect.
+        // Cancelling after the reply has no effect.
         deputy.cancel(id);
     }
     assert_eq!(deputy.simple(nr::GETPPID, [0; 6]), i64::from(std::process::id()));

@@ -1,4 +1,4 @@
-//! What others see of a guest's descriptors.
+//! Tests of mirroring the guest's descriptors in the deputy.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ fn change(deputy: &mut Fake, changes: &[(u32, Held)]) {
     deputy.tell(&ToDeputy::Descriptors(changes.collect()), None);
 }
 
-/// What the deputy's descriptors lead to, by their numbers, but for its own.
+/// Returns the link targets of the deputy's descriptors by number, excluding its internal ones.
 fn shown(deputy: &Fake) -> BTreeMap<i32, String> {
     let numbers = deputy.descriptors().into_keys().filter(|number| *number < 200);
     let name = |number| {
@@ -24,7 +24,7 @@ fn shown(deputy: &Fake) -> BTreeMap<i32, String> {
     numbers.map(|number| (number, name(number))).collect()
 }
 
-/// Gives the deputy what it asks for.
+/// Expects the deputy to request inode `wanted`, and replies with an `O_PATH` descriptor of `path`.
 fn answer(deputy: &mut Fake, wanted: u64, path: Option<&str>) {
     match deputy.message() {
         (_, FromDeputy::Reach { node }) => assert_eq!(node, wanted),
@@ -38,9 +38,9 @@ fn answer(deputy: &mut Fake, wanted: u64, path: Option<&str>) {
 #[test]
 fn files_are_shown_where_the_guest_has_them() {
     let mut deputy = Fake::start(&[]);
-    // It has begun, and so closed what is the test's.
+    // Wait until the deputy has started and closed the descriptors inherited from the test.
     deputy.simple(nr::GETPPID, [0; 6]);
-    // The channel of a test's deputy is one of the low numbers, which is not taken from it.
+    // In tests the deputy's channel has a low number, which the mirror must not take over.
     let own = shown(&deputy);
     let (&taken, _) = own.first_key_value().unwrap();
     change(
@@ -63,13 +63,13 @@ fn files_are_shown_where_the_guest_has_them() {
     };
     let wanted = all(&[(100, "/etc/passwd"), (103, "/dev/null")]);
     eventually("shown", || shown(&deputy) == wanted);
-    // What is asked for anew is what was not to be had.
+    // A file that was unavailable is requested again.
     change(&mut deputy, &[(100, Held::Nothing), (101, Held::File(7))]);
     answer(&mut deputy, 7, Some("/etc/group"));
     answer(&mut deputy, 9, Some("/"));
     let wanted = all(&[(101, "/etc/group"), (102, "/"), (103, "/dev/null")]);
     eventually("changed", || shown(&deputy) == wanted);
-    // A child's are told anew, as its own.
+    // A child does not inherit the mirror: its descriptors are reported separately.
     let child = deputy.fork();
     eventually("not inherited", || !shown(&child).contains_key(&101));
 }
@@ -90,7 +90,7 @@ fn objects_are_moved_and_end_when_they_are_closed() {
         let found = first.iter().find(|(_, shown)| *shown == name);
         *found.expect("the deputy has it").0
     });
-    // Each in the other's place, and one of them a second time.
+    // Swap the two descriptors and duplicate one of them.
     let [one, other] = numbers.map(|number| number as u32);
     change(
         &mut deputy,
@@ -110,7 +110,7 @@ fn objects_are_moved_and_end_when_they_are_closed() {
     (&ours).write_all(b"word").unwrap();
     let id = deputy.operate(HandleOp::Read, 1, (-1, 0, 9), 0, &[]);
     assert_eq!(deputy.operation_answer(id), (4, b"word".to_vec()));
-    // Nobody has told yet that the guest has it no more: its end is seen all the same.
+    // The peer sees end of file even before the mirror learns of the close.
     deputy.operate(HandleOp::Close, 1, (0, 0, 0), 0, &[]);
     assert_eq!((&ours).read(&mut [0]).unwrap(), 0);
     let id = deputy.operate(HandleOp::Write, 2, (-1, 0, 0), 0, b"more");

@@ -1,4 +1,4 @@
-//! A deputy in a process of its own, with a test in the agent's place.
+//! Test harness that runs a deputy in a separate process, with the test acting as the agent.
 
 mod calls;
 mod mirror;
@@ -25,13 +25,16 @@ use crate::messages::{FromDeputy, ToDeputy};
 use crate::sys::process;
 use crate::sys::{interrupt, signals as kernel_signals};
 
-/// In the environment of a process of these tests that is a deputy: how many objects its guest has. They come first on its channel, which is standard input.
+/// Environment variable that makes the test binary run as a deputy. Its value is the number of open files,
+/// which arrive first on the channel (standard input).
 const OBJECTS: &str = "AFIELD_TEST_DEPUTY_OBJECTS";
 
-/// The same: which of the objects is the standard error of a job, whose first process the guest is then.
+/// Environment variable holding the handle of standard error. If set, the deputy acts as a job's first
+/// process.
 const STDERR: &str = "AFIELD_TEST_DEPUTY_STDERR";
 
-/// Before `main`, when the process has one thread. A fork of the tests' process would not do: what its other threads hold at that moment nobody gives back in the child.
+/// Starts the deputy before `main`, while the process is single-threaded. Forking the test process would not
+/// work: locks held by its other threads would never be released in the child.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static BEFORE_MAIN: extern "C" fn() = become_deputy;
@@ -68,19 +71,19 @@ extern "C" fn become_deputy() {
     Lead::new(incoming).serve(deputy.unwrap())
 }
 
-/// A deputy as its agent sees it.
+/// The agent's side of the connection to a deputy under test.
 struct Fake {
     pid: u32,
     channel: OwnedFd,
     incoming: Incoming,
-    /// Counts when there are signals of which it has not told.
+    /// The deputy's eventfd, nonzero while signals are in flight.
     announced: Option<OwnedFd>,
     id_next: u64,
-    /// The test is its parent, and ends it.
+    /// Whether the deputy is the test's child and must be killed on drop.
     is_child: bool,
 }
 
-/// What a deputy says.
+/// A decoded frame from a deputy.
 #[derive(Debug)]
 enum Said {
     Call { id: u64, result: i64, output: Vec<u8> },
@@ -89,12 +92,12 @@ enum Said {
 }
 
 impl Fake {
-    /// A deputy whose guest has these objects open as handles 1, 2, …
+    /// Starts a deputy that has `objects` open as handles 1, 2, …
     fn start(objects: &[&OwnedFd]) -> Self {
         Self::start_with(objects, None)
     }
 
-    /// The same for the first process of a job whose standard error is this object.
+    /// Starts a deputy. If the handle `stderr` is given, the deputy acts as a job's first process.
     #[expect(clippy::zombie_processes, reason = "it is reaped when this is dropped")]
     fn start_with(objects: &[&OwnedFd], stderr: Option<u64>) -> Self {
         let (ours, theirs) = UnixStream::pair().unwrap();
@@ -139,7 +142,7 @@ impl Fake {
         self.id_next
     }
 
-    /// Asks for a call; its id.
+    /// Sends a system call and returns its request id.
     fn call(&mut self, number: u32, arguments: [u64; 6], buffers: &[Buffer<'_>]) -> u64 {
         let header = CallHeader {
             pid: self.pid.into(),
@@ -158,12 +161,12 @@ impl Fake {
         id
     }
 
-    /// Asks for an operation; its id.
+    /// Sends a handle operation and returns its request id.
     fn operate(&mut self, op: HandleOp, handle: u64, what: (i64, u64, u32), flags: i32, data: &[u8]) -> u64 {
         self.operate_shared(op, handle, what, flags, data, (0, 0))
     }
 
-    /// The same with contents at a place in shared memory.
+    /// Sends a handle operation whose data is in shared memory, and returns its request id.
     fn operate_shared(
         &mut self,
         op: HandleOp,
@@ -195,7 +198,8 @@ impl Fake {
         self.send(Kind::Cancel, id, &[]);
     }
 
-    /// What it says next, but for what it says around signals and what has become ready. That it has some it has announced.
+    /// Returns the deputy's next frame, skipping bookkeeping messages for signals and readiness. Asserts that
+    /// signals were announced on the eventfd.
     fn try_hear(&mut self) -> Result<Said, ChannelError> {
         loop {
             let said = self.try_hear_all()?;
@@ -260,7 +264,7 @@ impl Fake {
         self.try_hear().unwrap()
     }
 
-    /// The next thing said must be the answer to this call.
+    /// Expects the next frame to be the reply to call `wanted`.
     fn call_answer(&mut self, wanted: u64) -> (i64, Vec<u8>) {
         match self.hear() {
             Said::Call { id, result, output } if id == wanted => (result, output),
@@ -268,7 +272,7 @@ impl Fake {
         }
     }
 
-    /// The next thing said must be the answer to this operation.
+    /// Expects the next frame to be the reply to operation `wanted`.
     fn operation_answer(&mut self, wanted: u64) -> (i64, Vec<u8>) {
         match self.hear() {
             Said::Operation { id, result, data } if id == wanted => (result, data),
@@ -276,7 +280,7 @@ impl Fake {
         }
     }
 
-    /// The next thing said must be a message.
+    /// Expects the next frame to be a control message.
     fn message(&mut self) -> (u64, FromDeputy) {
         match self.hear() {
             Said::Message { id, message } => (id, message),
@@ -284,7 +288,7 @@ impl Fake {
         }
     }
 
-    /// The next thing said must be a signal: its number, code, and pid.
+    /// Expects the next frame to be a signal, and returns its number, code and pid.
     fn signal(&mut self) -> (i32, i32, u32) {
         match self.message() {
             (_, FromDeputy::Signal(info)) => {
@@ -295,7 +299,7 @@ impl Fake {
         }
     }
 
-    /// A call without memory that must succeed at once.
+    /// Makes a non-blocking call without memory arguments and returns its result.
     fn simple(&mut self, number: u32, arguments: [u64; 6]) -> i64 {
         let id = self.call(number, arguments, &[]);
         self.call_answer(id).0
@@ -317,7 +321,7 @@ impl Fake {
         }
     }
 
-    /// Has it make a spare.
+    /// Asks the deputy to pre-fork a spare.
     fn prepare(&mut self) -> Self {
         let asked = self.tell(&ToDeputy::Prepare, None);
         match self.message() {
@@ -330,7 +334,7 @@ impl Fake {
         }
     }
 
-    /// Its guest has forked, and the child is this spare's.
+    /// Simulates a guest fork that uses `spare` as the child's deputy.
     fn activate(&mut self, spare: &mut Self) {
         spare.tell(&ToDeputy::Begin, None);
         self.tell(&ToDeputy::Activate { pid: spare.pid }, None);
@@ -341,12 +345,12 @@ impl Fake {
         );
     }
 
-    /// The open descriptors: number, and what `/proc` calls it.
+    /// Returns the deputy's open descriptors with their link targets in `/proc`.
     fn descriptors(&self) -> BTreeMap<i32, String> {
         let entries = std::fs::read_dir(format!("/proc/{}/fd", self.pid)).unwrap();
         let described = entries.filter_map(|entry| {
             let entry = entry.unwrap();
-            // It may have been closed meanwhile.
+            // The descriptor may have been closed in the meantime.
             let what = std::fs::read_link(entry.path()).ok()?;
             let number = entry.file_name().to_str().unwrap().parse().unwrap();
             Some((number, what.to_str().unwrap().to_owned()))
@@ -354,7 +358,7 @@ impl Fake {
         described.collect()
     }
 
-    /// Lets it die like this; the status that its parent, the test, sees.
+    /// Orders the deputy to exit with `status`, and returns the wait status that the test observes.
     fn exit(mut self, status: i32) -> i32 {
         self.tell(&ToDeputy::Exit { status }, None);
         self.is_child = false;
@@ -400,7 +404,7 @@ fn input(argument: u8, data: &[u8]) -> Buffer<'_> {
     }
 }
 
-/// Waits for something that another process does.
+/// Polls until `holds` returns true. Panics after 20 seconds.
 fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let start = std::time::Instant::now();
     while !holds() {

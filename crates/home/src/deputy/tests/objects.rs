@@ -1,4 +1,4 @@
-//! Operations on home objects.
+//! Tests of operations on handles.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::deputy::ready_for;
 use crate::messages::{LockRecord, LockRequest};
 
-/// A regular file without a name.
+/// Creates an unnamed regular file with the given contents.
 fn file(contents: &[u8]) -> std::fs::File {
     let flags = rustix::fs::OFlags::TMPFILE | rustix::fs::OFlags::RDWR | rustix::fs::OFlags::CLOEXEC;
     let file = rustix::fs::open("/tmp", flags, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR).unwrap();
@@ -68,7 +68,7 @@ fn contents_may_be_in_shared_memory() {
         deputy.operation_answer(id)
     };
     let refused = |errno: i32| (-i64::from(errno), vec![]);
-    // Before it has been given any.
+    // The deputy has no shared memory yet.
     let answer = operate(&mut deputy, HandleOp::Write, 1, &[], (0, 5));
     assert_eq!(answer, refused(libc::ENOMEM));
     let area = Area::create().unwrap();
@@ -79,7 +79,7 @@ fn contents_may_be_in_shared_memory() {
     let mut five = [0; 5];
     (&ours).read_exact(&mut five).unwrap();
     assert_eq!(&five, b"words");
-    // What is there, what is waited for, and no more than there is room for.
+    // Read available data, limited by the buffer size, then block for more.
     (&ours).write_all(b"answers").unwrap();
     let answer = operate(&mut deputy, HandleOp::Read, 1, &[], (4096, 6));
     assert_eq!(answer, (6, vec![]));
@@ -91,7 +91,7 @@ fn contents_may_be_in_shared_memory() {
     let mut eight = [0; 8];
     rustix::io::pread(&area, &mut eight, 4096).unwrap();
     assert_eq!(&eight, b"answers!");
-    // Outside, of a file with an offset, and of what has no contents.
+    // Rejected: out-of-bounds ranges, regular files, and operations that transfer no data.
     let end = AREA_BYTES as u32;
     for place in [(end - 1, 2), (end, 1), (u32::MAX, 1), (0, u32::MAX)] {
         let answer = operate(&mut deputy, HandleOp::Read, 1, &[], place);
@@ -138,7 +138,7 @@ fn reading_a_pipe_waits_without_holding_up_others() {
     assert_eq!(deputy.operation_answer(id), (0, vec![]));
 }
 
-/// Every byte is given once, whether a cancelled read had it or not.
+/// Every byte is delivered exactly once, even when reads are cancelled.
 #[test]
 fn cancelled_reads_lose_nothing() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
@@ -171,7 +171,7 @@ fn cancelled_reads_lose_nothing() {
     feeder.join().unwrap();
     let wanted: Vec<u8> = (0..rounds).flat_map(u32::to_le_bytes).collect();
     assert_eq!(seen, wanted);
-    // Nearly always both happen; if not, this machine is just too even.
+    // Both outcomes nearly always occur, but that depends on timing and is not asserted.
     let _ = interrupted;
 }
 
@@ -193,7 +193,7 @@ fn writing_is_complete_or_interrupted() {
     });
     assert_eq!(deputy.operation_answer(writing).0, 1 << 20);
     drain.join().unwrap();
-    // Without waiting: as much as there is room for.
+    // A non-blocking write transfers as much as fits.
     let id = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), libc::O_NONBLOCK, &big);
     let (room, _) = deputy.operation_answer(id);
     assert!(room > 0 && room < 1 << 20);
@@ -284,7 +284,7 @@ fn a_fifo_is_opened_at_home() {
 fn record_locks_are_the_deputys() {
     let mut ours = file(b"0123456789");
     ours.seek(SeekFrom::Start(0)).unwrap();
-    // Another open file of the same inode, which the test keeps as the file service does.
+    // The test keeps its own descriptor of the inode, as the file service does.
     let mut deputy = Fake::start(&[]);
     let mut other = Fake::start(&[]);
     let request = |kind: i32, descriptor: bool, test: bool, wait: bool| {
@@ -314,14 +314,14 @@ fn record_locks_are_the_deputys() {
     assert_eq!((found.pid, found.kind), (deputy.pid as i32, libc::F_WRLCK as i16));
     let id = other.tell(&request(libc::F_RDLCK, false, false, false), None);
     assert_eq!(answer(&mut other, id), Err(libc::EAGAIN));
-    // Cancelled while it waits.
+    // Cancel the request while it is blocked.
     for _ in 0..100 {
         let id = other.tell(&request(libc::F_RDLCK, false, false, true), None);
         other.cancel(id);
         assert_eq!(answer(&mut other, id), Err(libc::EINTR));
     }
     let id = other.tell(&request(libc::F_RDLCK, false, false, true), None);
-    // The end of the lock is the closing of the file.
+    // Closing the file releases the lock.
     let unlocked = deputy.tell(&ToDeputy::Unlock { node: 9 }, None);
     assert!(matches!(deputy.message(), (id, FromDeputy::Unlocked) if id == unlocked));
     assert!(answer(&mut other, id).is_ok());
@@ -349,17 +349,17 @@ fn a_background_process_is_stopped_by_its_terminal() {
     assert_eq!(shell.operation_answer(id).0, 0);
     let mut job = shell.fork();
     assert_eq!(job.simple(nr::SETPGID, [0; 6]), 0);
-    // In the background: a signal, and the read ends.
+    // A background read raises a signal and is interrupted.
     let id = job.operate(HandleOp::Read, 1, (-1, 0, 100), 0, &[]);
     assert_eq!(job.signal().0, libc::SIGTTIN);
     assert_eq!(job.operation_answer(id).0, -i64::from(wire::RESTART));
-    // Changing the terminal from the background as well.
+    // So does changing the terminal's settings from the background.
     let get = job.operate(HandleOp::Ioctl, 1, (0, libc::TCGETS, 36), 0, &[]);
     let (_, settings) = job.operation_answer(get);
     let id = job.operate(HandleOp::Ioctl, 1, (0, libc::TCSETSW, 36), 0, &settings);
     assert_eq!(job.signal().0, libc::SIGTTOU);
     assert_eq!(job.operation_answer(id).0, -i64::from(wire::RESTART));
-    // A caller that does not hear of it may; reading is refused.
+    // A caller that blocks or ignores the signals may change settings, but its reads fail.
     let deaf = (wire::deaf::TO_INPUT | wire::deaf::TO_OUTPUT) as i32;
     let id = job.operate(HandleOp::Ioctl, 1, (0, libc::TCSETSW, 36), deaf, &settings);
     assert_eq!(job.operation_answer(id).0, 0);
@@ -368,7 +368,7 @@ fn a_background_process_is_stopped_by_its_terminal() {
     let group = job.pid.to_le_bytes();
     let id = job.operate(HandleOp::Ioctl, 1, (0, libc::TIOCSPGRP, 4), deaf, &group);
     assert_eq!(job.operation_answer(id).0, 0);
-    // In the foreground it reads.
+    // Reading succeeds in the foreground.
     let id = job.operate(HandleOp::Read, 1, (-1, 0, 100), 0, &[]);
     rustix::io::write(&master, b"line\n").unwrap();
     assert_eq!(job.operation_answer(id), (5, b"line\n".to_vec()));
@@ -382,7 +382,7 @@ fn a_background_process_is_stopped_by_its_terminal() {
     }
 }
 
-/// The kernel says only once why a connection has failed. If a part was written before, the next write is told.
+/// The kernel reports a connection error only once. After a partial write, the next write must return it.
 #[test]
 fn a_reset_is_told_after_what_was_written_before_it() {
     use rustix::net::sockopt::{set_socket_linger, set_socket_recv_buffer_size, set_socket_send_buffer_size};
@@ -394,7 +394,7 @@ fn a_reset_is_told_after_what_was_written_before_it() {
     let mut deputy = Fake::start(&[&OwnedFd::from(guest)]);
     let data = vec![7; 512 << 10];
     let first = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), 0, &data);
-    // Some of it is there, and the rest waits.
+    // Wait until part of the data has arrived. The rest of the write blocks.
     peer.peek(&mut [0]).unwrap();
     set_socket_linger(&peer, Some(std::time::Duration::ZERO)).unwrap();
     drop(peer);

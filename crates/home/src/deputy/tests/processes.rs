@@ -1,4 +1,4 @@
-//! Forks, names, descriptors.
+//! Tests of forks, process names and descriptors.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -19,7 +19,7 @@ fn a_fork_is_a_child_with_the_same_objects() {
     assert_eq!(parent.operation_answer(id).0, 12);
     let id = child.operate(HandleOp::Read, 1, (-1, 0, 100), 0, &[]);
     assert_eq!(child.operation_answer(id), (12, b"to the child".to_vec()));
-    // Closing in one leaves the other's.
+    // Closing a handle in the child leaves the parent's open.
     child.operate(HandleOp::Close, 1, (0, 0, 0), 0, &[]);
     let id = child.operate(HandleOp::Read, 1, (-1, 0, 100), 0, &[]);
     assert_eq!(child.operation_answer(id).0, -i64::from(libc::EBADF));
@@ -31,7 +31,7 @@ fn a_fork_is_a_child_with_the_same_objects() {
 fn generations_and_descriptors_do_not_pile_up() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
     let mut deputy = Fake::start(&[&reader, &writer]);
-    // By now it has closed what it does not need.
+    // Wait until the deputy has closed its unneeded descriptors.
     deputy.simple(nr::GETPPID, [0; 6]);
     let first = deputy.descriptors();
     assert_eq!(
@@ -41,7 +41,7 @@ fn generations_and_descriptors_do_not_pile_up() {
     );
     let mut line = Vec::new();
     for _ in 0..60 {
-        // Something waits in the parent while it forks.
+        // Keep a read blocked in the parent during the fork.
         deputy.operate(HandleOp::Read, 1, (-1, 0, 10), 0, &[]);
         let child = deputy.fork();
         let parent = std::mem::replace(&mut deputy, child);
@@ -50,7 +50,7 @@ fn generations_and_descriptors_do_not_pile_up() {
     }
     let last = deputy.descriptors();
     assert_eq!(last.len(), 5, "{last:?}");
-    // Objects stay where they are; the others are new, and out of a guest's way.
+    // Handles keep their descriptor numbers. Internal descriptors are new and above the guest's range.
     let apart = |of: BTreeMap<i32, String>| -> (BTreeMap<_, _>, BTreeMap<_, _>) {
         of.into_iter().partition(|(_, what)| what.starts_with("pipe:"))
     };
@@ -75,10 +75,10 @@ fn generations_and_descriptors_do_not_pile_up() {
 #[test]
 fn forks_of_other_kinds() {
     let mut parent = Fake::start(&[]);
-    // No signal for the parent: only __WALL or __WCLONE finds it.
+    // A child without an exit signal is found only with `__WALL` or `__WCLONE`.
     let mut child = parent.fork_as(0, false);
     assert_eq!(child.simple(nr::GETPPID, [0; 6]), i64::from(parent.pid));
-    // It works on like any other, with workers and children of its own.
+    // The child works like any other deputy, with its own workers and children.
     let grandchild = child.fork();
     let id = child.call(nr::WAIT4, [-1i64 as u64, 0, 0, 0, 0, 0], &[]);
     process::kill(grandchild.pid, libc::SIGKILL).unwrap();
@@ -102,21 +102,21 @@ fn forks_of_other_kinds() {
     assert_eq!(sibling.exit(5 << 8), 5 << 8);
 }
 
-/// A fork that is taken back leaves nothing: no signal, no zombie, no answer to somebody who waits.
+/// An undone fork leaves no signal and no zombie, and does not complete a pending wait.
 #[test]
 fn an_unfork_is_not_seen() {
     let mut parent = Fake::start(&[]);
     let mut kept = parent.fork();
     let any = -1i64 as u64;
     let waiting = parent.call(nr::WAIT4, [any, 0, 0, 0, 0, 0], &[]);
-    // A channel that ends is the end of its deputy, too.
+    // Keep the channels open, since closing one also terminates its deputy.
     let mut channels = Vec::new();
     for _ in 0..200 {
         let child = parent.fork();
         parent.tell(&ToDeputy::Unfork { pid: child.pid }, None);
         channels.push(child);
     }
-    // Nothing was said but this.
+    // No other message precedes this reply.
     assert_eq!(parent.simple(nr::GETPPID, [0; 6]), i64::from(std::process::id()));
     kept.tell(&ToDeputy::Exit { status: 0 }, None);
     loop {
@@ -138,7 +138,7 @@ fn an_unfork_is_not_seen() {
     }
 }
 
-/// The guest has been told of its child's end: nothing is left of that, also if somebody has stopped its deputy.
+/// Once the guest has been notified of a child's exit, the child's deputy is reaped, even if it was stopped.
 #[test]
 fn children_of_whom_the_guest_has_heard_are_gone() {
     let mut parent = Fake::start(&[]);
@@ -178,7 +178,7 @@ fn children_of_whom_the_guest_has_heard_are_gone() {
     }
     let id = parent.call(nr::TIMES, [1, 0, 0, 0, 0, 0], &[output(0, 32)]);
     assert_eq!(parent.call_answer(id).1[16..24], 4u64.to_le_bytes());
-    // Nobody's child.
+    // Pid 1 is not a child.
     parent.tell(&ToDeputy::Reap { pid: 1 }, None);
     assert!(matches!(parent.message(), (_, FromDeputy::Reaped { pid: 1 })));
 }
@@ -193,7 +193,7 @@ fn forks_race_with_waiting_and_cancelling() {
         let waiting = deputy.call(nr::WAIT4, arguments, &[]);
         let signal = if round % 2 == 0 { libc::SIGCHLD as u32 } else { 0 };
         let mut child = deputy.fork_as(signal, false);
-        // The child has nothing of the parent's calls.
+        // The child does not inherit the parent's pending calls.
         let own = child.call(nr::WAIT4, arguments, &[]);
         assert_eq!(child.call_answer(own).0, -i64::from(libc::ECHILD));
         deputy.cancel(waiting);
@@ -244,7 +244,7 @@ fn it_ends_with_its_agent() {
     assert_eq!(process::reap(pid), Some(125 << 8));
 }
 
-/// Of a guest that dies with its node, home hears first that it has closed all it had.
+/// When a guest dies with its node, home sees its descriptors close before it learns the reason.
 #[test]
 fn a_user_is_told_why_a_job_ends_whose_guest_has_just_died() {
     for is_gone in [true, false] {
@@ -255,7 +255,7 @@ fn a_user_is_told_why_a_job_ends_whose_guest_has_just_died() {
         if is_gone {
             deputy.tell(&ToDeputy::Gone("the node is gone".to_owned()), None);
         }
-        // If it lives on, its standard error ends all the same.
+        // Standard error reaches end of file even if the guest keeps running.
         let mut told = String::new();
         std::fs::File::from(reader).read_to_string(&mut told).unwrap();
         assert_eq!(told, if is_gone { "afield: the node is gone\n" } else { "" });

@@ -1,4 +1,4 @@
-//! What of a node's own becomes home's.
+//! Tests of promoting node-local objects to home.
 
 use std::io::Read;
 
@@ -60,7 +60,7 @@ fn a_pipe_has_what_was_in_it() {
     assert_eq!(read(&mut deputy, ONE), (0, vec![]));
     let much = pipe([0, WRONLY], [NODE_HANDLE | 5, 0], 1 << 30, &[]);
     assert_eq!(make(&mut deputy, &much), refused(libc::EINVAL));
-    // An end that nobody has is closed.
+    // An end without a handle is closed.
     let (again, last) = (NODE_HANDLE | 3, NODE_HANDLE | 4);
     let request = pipe([0, 0], [again, 0], 4096, &[b"last words"]);
     assert_eq!(make(&mut deputy, &request), 0);
@@ -109,7 +109,7 @@ fn a_pair_has_what_waited_in_it() {
     assert_eq!(deputy.operation_answer(id).0, 10);
     assert_eq!(read(&mut deputy, OTHER), (14, b"back and after".to_vec()));
     let packets = [NODE_HANDLE | 3, NODE_HANDLE | 4];
-    // More than a new socket sends.
+    // Larger than a socket's default send buffer.
     let large = vec![1; 250_000];
     let ends = [with(&[b"one", b"", b"another"]), with(&[&large])];
     assert_eq!(make(&mut deputy, &pair(libc::SOCK_SEQPACKET, packets, &ends)), 0);
@@ -200,7 +200,7 @@ fn a_memory_file_is_sealed() {
     assert_eq!(mode & 0o7777, 0o640);
     let seals = rustix::fs::fcntl_get_seals(&file).unwrap();
     assert_eq!(u64::from(seals.bits()), SEALS);
-    // Only what has been made so is sealed.
+    // Sealing the file a second time fails.
     let id = deputy.operate(HandleOp::Seal, ONE, (0, SEALS, 0), 0, &[]);
     assert!(deputy.operation_answer(id).0 < 0);
 }
@@ -225,13 +225,13 @@ fn what_makes_no_sense_is_not_made() {
     let requests = [
         making(0, [0; 2], both, 4096),
         making(u32::MAX, [0; 2], both, 4096),
-        // Handles that are not the node's to give, the same twice, and none at all.
+        // A handle outside the node's range, a duplicate handle, and no handles.
         pipe([0, WRONLY], [1, OTHER], 4096, &[]),
         pipe([0, WRONLY], [ONE, ONE], 4096, &[]),
         pipe([0, WRONLY], [0, 0], 4096, &[]),
         making(Kind::Counter as u32, [0; 2], both, 1),
         making(Kind::Memory as u32, [0; 2], [0, ONE], 0),
-        // No pipe is so large, or it is smaller than what is in it.
+        // Capacities that are too large for a pipe, or too small for the contents.
         pipe([0, WRONLY], both, u64::MAX, &[]),
         pipe([0, WRONLY], both, 1 << 40, &[]),
         pipe([0, WRONLY], both, 4096, &[&small]),
@@ -243,7 +243,7 @@ fn what_makes_no_sense_is_not_made() {
     for handle in both {
         assert_eq!(read(&mut deputy, handle).0, refused(libc::EBADF));
     }
-    // Handles that are taken.
+    // Handles already in use.
     assert_eq!(make(&mut deputy, &pipe([0, WRONLY], both, 4096, &[])), 0);
     let taken = pipe([0, WRONLY], [NODE_HANDLE | 3, OTHER], 4096, &[]);
     assert_eq!(make(&mut deputy, &taken), refused(libc::EINVAL));
@@ -270,7 +270,7 @@ fn no_more_is_made_than_the_limit_on_descriptors_allows() {
     };
     assert_eq!(failed, refused(libc::EMFILE));
     assert!(made > 5, "{made}");
-    // What is closed makes room.
+    // Closing handles frees descriptors.
     deputy.operate(HandleOp::Close, NODE_HANDLE | 100, (0, 0, 0), 0, &[]);
     deputy.operate(HandleOp::Close, NODE_HANDLE | 200, (0, 0, 0), 0, &[]);
     assert_eq!(make(&mut deputy, &pipe([0, WRONLY], [ONE, OTHER], 4096, &[])), 0);

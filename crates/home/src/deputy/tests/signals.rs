@@ -1,4 +1,4 @@
-//! Signals, stops and deaths.
+//! Tests of signals, stops and exits.
 
 use afield_abi::syscalls::nr;
 
@@ -7,13 +7,13 @@ use super::*;
 #[test]
 fn signals_come_before_what_is_said_later() {
     let mut deputy = Fake::start(&[]);
-    // By now it blocks them.
+    // Wait until the deputy has blocked all signals.
     deputy.simple(nr::GETPPID, [0; 6]);
     for round in 0..500 {
         let signal = [libc::SIGUSR1, libc::SIGTERM, libc::SIGINT, libc::SIGRTMIN() + 4][round % 4];
         process::kill(deputy.pid, signal).unwrap();
         let id = deputy.call(nr::GETPPID, [0; 6], &[]);
-        // SI_USER of the test.
+        // `SI_USER`, sent by the test.
         assert_eq!(deputy.signal(), (signal, 0, std::process::id()));
         assert_eq!(deputy.call_answer(id).0, i64::from(std::process::id()));
     }
@@ -53,7 +53,7 @@ fn it_dies_as_the_guest_did() {
 #[test]
 fn it_stops_and_goes_on() {
     let mut deputy = Fake::start(&[]);
-    // Not in the test's group, which may be an orphaned one, but one that has a parent in its session.
+    // Leave the test's process group, which may be orphaned, for one with a parent in the same session.
     assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);
     for signal in [libc::SIGTSTP, libc::SIGSTOP, libc::SIGTTIN, libc::SIGTTOU] {
         deputy.tell(
@@ -83,7 +83,7 @@ fn it_stops_and_goes_on() {
             }
         }
     }
-    // A stop that home's kernel does not allow comes back at once.
+    // A stop that home's kernel discards is released immediately.
     let mut orphan = deputy.fork();
     assert!(orphan.simple(nr::SETSID, [0; 6]) > 0);
     orphan.tell(

@@ -1,4 +1,4 @@
-//! Deputies that are ready before their guests are forked.
+//! Tests of spares (pre-forked deputies).
 
 use std::fs::{read, read_link};
 
@@ -23,7 +23,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
     let mut parent = Fake::start(&[&reader, &writer]);
     let mut child = parent.prepare();
     let mut grandchild = child.prepare();
-    // Two sockets and the signals; and the way to a spare of its own.
+    // Two sockets and the `signalfd`, plus the socket to its own spare if it has one.
     for (spare, descriptors) in [(&child, 4), (&grandchild, 3)] {
         eventually("a spare has little open, and a group of its own", || {
             spare.descriptors().len() == descriptors && group_of(spare.pid) == spare.pid
@@ -32,7 +32,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
             read(format!("/proc/{}/cmdline", spare.pid)).unwrap() == b"afield: ready for a fork\0"
         });
     }
-    // What the parent is later, the child is as well.
+    // The child inherits changes that the parent makes after creating the spare.
     let directory = std::env::temp_dir();
     let place: OwnedFd = std::fs::File::open(&directory).unwrap().into();
     parent.tell(&ToDeputy::Directory, Some(&place));
@@ -53,7 +53,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
         },
         None,
     );
-    // Of a signal only a guest hears.
+    // Only signals that arrive after `Begin` are forwarded.
     process::kill(child.pid, libc::SIGUSR1).unwrap();
     eventually("the signal is taken", || signal_is_taken(child.pid));
     child.tell(&ToDeputy::Begin, None);
@@ -93,7 +93,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
     let id = child.operate(HandleOp::Read, 1, (-1, 0, 100), 0, &[]);
     assert_eq!(child.operation_answer(id).0, -i64::from(libc::EBADF));
 
-    // The child has what was made for it, and forks like any other.
+    // The child keeps its own spare and forks like any other deputy.
     child.activate(&mut grandchild);
     assert_eq!(grandchild.simple(nr::GETPPID, [0; 6]), i64::from(child.pid));
     let mut another = grandchild.fork();
@@ -106,7 +106,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
     );
 }
 
-/// Nobody waits for a spare, or hears of its end.
+/// Spares are invisible to `wait` and produce no `SIGCHLD` for the guest.
 #[test]
 fn spares_are_not_seen() {
     let mut parent = Fake::start(&[]);

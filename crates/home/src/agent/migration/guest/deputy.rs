@@ -11,15 +11,15 @@ use crate::agent::lock;
 use crate::agent::session::Session;
 use crate::messages::{FromDeputy, ToDeputy};
 
-/// How long a guest stands still because its peers do not read.
+/// Maximum time that a migrating guest stays paused while its peers read its buffered writes.
 const CLEAR_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// What a guest's deputy says to it while it is being moved.
+/// A deputy's messages to its guest, buffered during a migration.
 #[derive(Debug, Default)]
 pub struct News(Vec<FromDeputy>);
 
 impl News {
-    /// Keeps a message that is for the guest; gives back any other.
+    /// Buffers a message addressed to the guest. Returns any other message.
     pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
         match message {
             FromDeputy::Signal(_) | FromDeputy::Ready { .. } | FromDeputy::Released => {
@@ -46,9 +46,9 @@ pub(super) struct Passage<'a> {
 }
 
 impl Passage<'_> {
-    /// What the deputy says to its guest is kept from now on.
+    /// Starts buffering the deputy's messages to its guest.
     pub(super) fn keep_news(&self) -> Result<(), Refusal> {
-        // Whoever listens to the deputy holds this, so that what it has said before has gone to the source.
+        // The channel's reader holds this lock, so all earlier messages have been forwarded to the source.
         let _heard = lock(&self.deputy.incoming);
         let mut status = lock(&self.deputy.status);
         if status.ending {
@@ -64,7 +64,8 @@ impl Passage<'_> {
         Ok(())
     }
 
-    /// The target writes to connections by the deputy: what was written before has to be there.
+    /// Waits for the guest's buffered stream writes to drain, since the target's writes go through the deputy
+    /// and must not overtake them.
     pub(super) fn await_clear_streams(&self) -> Result<(), Refusal> {
         let until = Instant::now() + CLEAR_TIME_MAX;
         while !self.source.streams.are_clear(self.deputy.pid) {
@@ -84,7 +85,7 @@ impl Passage<'_> {
         self.deputy.set_listener(target.map_or(0, |target| target.number));
         let Some(target) = target else { return Ok(()) };
         {
-            // Until it is there, files that its process closes are none of those.
+            // Until the commit, files that the new process closes must not release these locks.
             let mut status = lock(&self.deputy.status);
             status.left_lock_files = std::mem::take(&mut status.lock_files);
         }
@@ -133,9 +134,10 @@ impl Passage<'_> {
 
     /// Removes a deputy that has become its program again from the session.
     pub(super) fn retire(&self) {
-        // Its locks are the program's: closing what is left on the node drops none, and nobody would answer.
+        // The locks now belong to the program. Closing the leftover files on the node must not release them,
+        // and no deputy would reply.
         lock(&self.deputy.status).lock_files.clear();
-        // Before it runs, so that it is never in two places.
+        // Remove the guest before the process resumes, so that it never exists in two places.
         let _ = self.source.node.departed(self.deputy.pid);
         self.source.exiting.parent_is_gone(self.deputy.pid);
         self.source.streams.leaves(self.deputy.pid);
@@ -143,7 +145,7 @@ impl Passage<'_> {
         self.tell_parent();
     }
 
-    /// The parent's deputy waits for it as for any process from now on.
+    /// Notifies the parent's deputy that this child is now an ordinary process to wait for.
     fn tell_parent(&self) {
         let agent = self.source.agent.get().and_then(Weak::upgrade);
         let (Some(parent), Some(agent)) = (self.deputy.parent, agent) else {
@@ -151,7 +153,7 @@ impl Passage<'_> {
         };
         if let Some((parent, session)) = agent.find_guest(parent) {
             let pid = self.deputy.pid;
-            // If it cannot be told it ends.
+            // An error means that the parent's deputy is exiting.
             let _ = session.tell(&parent, 0, &ToDeputy::ChildIsHome { pid }, None);
         }
     }
@@ -171,14 +173,14 @@ impl Passage<'_> {
                 let _ = self.source.tell(deputy, 0, &ToDeputy::Remain, None);
             }
             deputy.set_listener(self.source.number);
-            // If it has ended meanwhile, that is heard at once.
+            // If the deputy has exited meanwhile, the event loop notices immediately.
             let _ = self.source.poller.add(deputy);
         }
         let news = lock(&deputy.status).news.take().unwrap_or_default();
         self.deliver(self.source, news);
     }
 
-    /// What the deputy has said meanwhile is heard, in its order, by whoever has the guest.
+    /// Delivers the deputy's buffered messages, in order, to the session that has the guest.
     fn deliver(&self, session: &Arc<Session>, news: News) {
         for message in news.0 {
             if let Err(error) = session.hear_message(&self.deputy, 0, message, None) {

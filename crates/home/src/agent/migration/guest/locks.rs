@@ -1,7 +1,8 @@
-//! Locks on files of a guest that is moved.
+//! File locks of migrating guests.
 //!
-//! Record locks belong to processes: the deputy has them, and it stays. A lock of an open file is the file service's, and each session has its own: such a file becomes home's object before its
-//! guest leaves, with the lock (`give_locked` of the file service).
+//! Record locks belong to the deputy process, which does not move. Locks on an open file description are held
+//! by the per-session file service. Before the guest leaves, such a file is handed to the deputy together
+//! with its lock (`give_locked` in the file service).
 
 use afield_abi::state::descriptors::DIRECTORY_LOCK;
 use afield_link::moving::{MovedGuest, Refusal};
@@ -13,7 +14,8 @@ use crate::agent::session::Session;
 use crate::messages::ToDeputy;
 
 impl Passage<'_> {
-    /// Locks of open files have become the deputy's with these, as far as that is possible: not those of directories.
+    /// Fails if the guest has a `flock` or OFD lock that could not be handed to the deputy, such as a lock on
+    /// a directory.
     pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
         let is_file_services = |lock: &Lock<'_>| {
@@ -38,7 +40,7 @@ impl Passage<'_> {
         Ok(())
     }
 
-    /// The deputy keeps its record locks, on files that the target knows by other numbers.
+    /// Translates the deputy's record-locked files to the target session's FUSE inode numbers.
     pub(super) fn renumber_locks(&self, target: &Session) {
         let former = std::mem::take(&mut lock(&self.deputy.status).left_lock_files);
         if former.is_empty() {
@@ -59,12 +61,12 @@ impl Passage<'_> {
             Some((*now, access))
         });
         lock(&self.deputy.status).lock_files = renumbered.collect();
-        // If its channel fails, its session hears of that.
+        // The session notices a failed channel by itself.
         let _ = target.tell(&self.deputy, 0, &ToDeputy::LocksMoved(nodes), None);
     }
 }
 
-/// The inodes on which a process has record locks.
+/// Returns the inodes on which a process holds record locks.
 pub(in crate::agent) fn record_locks(pid: u32) -> Vec<u64> {
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
     let is_its = |lock: &Lock<'_>| lock.kind == "POSIX" && lock.pid == i64::from(pid);
@@ -87,7 +89,8 @@ struct Lock<'a> {
 }
 
 impl<'a> Lock<'a> {
-    /// `1: POSIX  ADVISORY  WRITE 1234 08:01:5678 0 EOF`; who waits for one has `->` in front.
+    /// Parses a line such as `1: POSIX  ADVISORY  WRITE 1234 08:01:5678 0 EOF`. Blocked requests are marked
+    /// with `->`.
     fn read(line: &'a str) -> Option<Self> {
         let mut words = line.split_whitespace().skip(1).filter(|word| *word != "->");
         let kind = words.next()?;

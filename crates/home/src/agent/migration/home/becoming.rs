@@ -1,7 +1,9 @@
-//! How a deputy becomes its guest's program.
+//! Restores a guest into its deputy's process when the guest migrates home.
 //!
-//! It executes the program, and the agent, which traces it, puts the guest's memory and threads in place of the new ones. After that there is no way back, and much can be refused on the way: the program's
-//! file, room for its mappings, the count of processes. So a child of the deputy does the same before ([`Trial`]), with the deputy's own rights and limits, and without what is in the memory.
+//! The deputy executes the guest's program, and the agent, as its tracer, replaces the new memory and threads
+//! with the guest's. This is irreversible, and can fail on the executable, on address space for the mappings
+//! or on the process limit. A child of the deputy therefore does a dry run first ([`Trial`]), with the
+//! deputy's credentials and limits but without the memory contents.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -14,10 +16,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::sys::process;
 
-/// Longest wait for the child that tries.
+/// Maximum time to wait for the dry-run child to become ready.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The events of which [`Restore`] has to hear. A process that is half made ends with the agent.
+/// The ptrace options that [`Restore`] requires. A partly restored process is killed if the agent exits.
 pub(super) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
@@ -25,7 +27,7 @@ pub(super) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEEXEC
     | libc::PTRACE_O_EXITKILL;
 
-/// Lets a traced process run until it has executed a program; false if it has ended instead.
+/// Runs a tracee until its next `execve`. Returns `false` if it exits instead.
 pub(super) fn await_program(pid: i32) -> Result<bool, String> {
     let failed = |error: std::io::Error| error.to_string();
     loop {
@@ -44,16 +46,16 @@ pub(super) fn await_program(pid: i32) -> Result<bool, String> {
     }
 }
 
-/// Of what a guest has open: by numbers.
+/// The file descriptor numbers needed to restore a guest.
 pub(super) struct Parts<'a> {
-    /// What each of its image's files is open as; -1 for memory that is made anew.
+    /// Descriptor for each file in the process image; -1 for memory that is recreated.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
-    /// Those of `files` that stay open.
+    /// The descriptors in `files` that stay open after the restore.
     pub(super) kept: &'a [i32],
 }
 
-/// Makes a process that has just executed the program the guest. `fill` writes its memory.
+/// Restores the guest's image into a process that has just executed the program. `fill` writes the memory.
 pub(super) fn remake(
     id: ThreadId,
     image: Image,
@@ -75,7 +77,7 @@ pub(super) fn remake(
     restore.finish().map_err(failed)
 }
 
-/// A child of a deputy that is to become the guest's program for a moment.
+/// A child of a deputy, used for a dry run of restoring the guest at home.
 #[derive(Debug)]
 pub(super) struct Trial {
     /// Zero until it has reported.
@@ -95,7 +97,7 @@ impl Trial {
         }
     }
 
-    /// An error says what is refused to it, and would be to the deputy.
+    /// Performs the dry run. An error describes a failure that the deputy would also hit.
     pub(super) fn run(mut self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
         let failed = |error: &dyn std::fmt::Display| format!("creating a trial process: {error}");
         let mut pid = [0; 4];
@@ -134,7 +136,7 @@ impl Trial {
             return Err(format!("{} cannot be executed at home: {why}", path.display()));
         }
         let mut image = image.clone();
-        // Its signals are for the guest, and nobody is to handle them here.
+        // The pending signals belong to the guest and must not be delivered in the dry run.
         image.pending.clear();
         for thread in &mut image.threads {
             thread.pending.clear();
@@ -158,7 +160,7 @@ impl Trial {
                 .iter()
                 .any(|span| (span.start..span.end).contains(address))
         });
-        // Where threads cannot choose their ids, the C library's notes of them have to be there.
+        // If thread ids cannot be chosen, the restore needs to find libc's cached copies of them.
         let fill = |_: &mut Restore| {
             for (address, id) in notes {
                 let _ = memory::write(self.pid, address, &id.to_ne_bytes());
@@ -168,13 +170,13 @@ impl Trial {
         remake(id, image, parts, fill).map(drop)
     }
 
-    /// Ends it, with all threads that it has got.
+    /// Kills the child and reaps all its threads.
     fn end(&self) {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
         let threads = threads.into_iter().flatten().flatten();
         let id = |entry: std::fs::DirEntry| entry.file_name().to_str()?.parse::<i32>().ok();
         let mut threads: Vec<i32> = threads.filter_map(id).collect();
-        // The first one's end is reported when the others have ended.
+        // The leader's exit is reported only after the other threads have exited.
         threads.sort_by_key(|&tid| tid == self.pid);
         let _ = process::kill(self.pid as u32, libc::SIGKILL);
         for tid in threads {

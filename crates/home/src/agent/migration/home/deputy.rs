@@ -28,10 +28,10 @@ use crate::channel::{ChannelError, Received};
 use crate::deputy::homecoming::{Luggage, first_mapped};
 use crate::messages::{FromDeputy, ToDeputy};
 
-/// Longest wait for the deputy to open what the program has open.
+/// Maximum time to wait for the deputy to reopen the guest's files.
 const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Capabilities of which either lets a process choose the ids of its threads: `CAP_SYS_ADMIN` and `CAP_CHECKPOINT_RESTORE`.
+/// `CAP_SYS_ADMIN` and `CAP_CHECKPOINT_RESTORE`, either of which lets a process choose its thread ids.
 const CHOOSES_IDS: u64 = 1 << 21 | 1 << 40;
 
 /// A deputy whose channel the mover reads, and its session.
@@ -42,13 +42,13 @@ pub(super) struct Homecoming<'a> {
 
 /// All of a guest, at home.
 pub(super) struct Guest {
-    /// What was read before it was stopped.
+    /// Memory copied before the guest was stopped.
     precopy: VecDeque<Vec<u8>>,
     luggage: Luggage,
     image: Image,
-    /// The numbers of what it has mapped; -1 for memory that it has alone.
+    /// Descriptor numbers of the mapped files; -1 for memory not shared with other guests.
     files: Vec<i32>,
-    /// Those that stay open.
+    /// The descriptors in `files` that stay open, to preserve record locks.
     kept: Vec<i32>,
     closed_on_execve: Vec<u32>,
     pieces: VecDeque<Vec<u8>>,
@@ -65,7 +65,7 @@ impl Guest {
 }
 
 impl Homecoming<'_> {
-    /// Sends the files ahead that the program has open or has mapped.
+    /// Decodes the guest's image and sends the deputy descriptors for its open and mapped files.
     pub(super) fn unpack(
         &self,
         Snapshot { guest, image }: Snapshot,
@@ -187,7 +187,8 @@ impl Homecoming<'_> {
         }
     }
 
-    /// Asks the deputy for something that it answers by [`FromDeputy::Prepared`]. What it says to its guest meanwhile is kept.
+    /// Sends the deputy a request and waits for [`FromDeputy::Prepared`]. Messages for the guest are buffered
+    /// meanwhile.
     fn ask(&self, request: ToDeputy) -> Result<Trial, String> {
         let told = self.source.tell(&self.deputy, 0, &request, None);
         told.map_err(|error| error.to_string())?;
@@ -203,7 +204,7 @@ impl Homecoming<'_> {
         Err("its deputy does not answer".to_owned())
     }
 
-    /// Waits, not for long, for the deputy to say something.
+    /// Waits up to 5 ms for the deputy's channel to become readable.
     fn await_words(&self) {
         let time = Timespec {
             tv_sec: 0,
@@ -213,7 +214,7 @@ impl Homecoming<'_> {
         let _ = poll(&mut polls, Some(&time));
     }
 
-    /// Takes what the deputy has said.
+    /// Reads and handles pending messages from the deputy.
     fn hear(&self) -> Result<Heard, String> {
         let mut incoming = lock(&self.deputy.incoming);
         let received = match incoming.receive(self.deputy.channel(), false) {
@@ -252,7 +253,8 @@ impl Homecoming<'_> {
         })
     }
 
-    /// The deputy becomes the program, whose threads are stopped. After an error in here the process is lost, so all of it has been tried.
+    /// Turns the deputy into the guest's program and returns its stopped threads. An error here loses the
+    /// process, hence the earlier dry run.
     pub(super) fn restore(
         &self,
         mut guest: Guest,
@@ -307,10 +309,10 @@ impl Homecoming<'_> {
     }
 }
 
-/// What has been heard of a deputy.
+/// The result of reading a deputy's channel.
 enum Heard {
     Nothing,
     Answer(Result<Trial, String>),
-    /// It has closed its channel.
+    /// The deputy has closed its channel.
     End,
 }

@@ -34,7 +34,7 @@ use crate::agent::{Agent, lock};
 /// Called with the threads of a guest's group when they are at home and do not run yet.
 pub(in crate::agent) type BeforeItRuns<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
-/// A system call that fails at home as well.
+/// A system call that must fail even though the guest has migrated home.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::agent) struct FailedCall {
     pub(in crate::agent) call: u32,
@@ -216,7 +216,8 @@ impl Target for Home<'_, '_> {
 }
 
 impl Group<'_> {
-    /// Lets the threads run. A thread that has come for the call that `fails` gets its errno instead of making the call again.
+    /// Resumes the threads. A thread in the system call named by `fails` gets its errno instead of restarting
+    /// the call.
     fn run(&self, fails: Option<FailedCall>) {
         for thread in &self.threads {
             if let Some(FailedCall { call, errno }) = fails
@@ -228,18 +229,20 @@ impl Group<'_> {
                     debug!("registers of {}: {error}", thread.outer);
                 }
             }
-            // Who has been killed meanwhile needs nothing.
+            // An error means that the thread has been killed meanwhile.
             let _ = ptrace::set_options(thread.outer, 0);
         }
         self.pauses.iter().for_each(|pause| pause.wait());
-        // First no thread may be killed with its tracer any more: a process may crash as soon as one thread runs, and a kill would cut its core dump short.
+        // Detach only after clearing `PTRACE_O_EXITKILL` on all threads: the process may crash as soon as one
+        // runs, and a kill would truncate its core dump.
         for thread in &self.threads {
             afield_image::monitor::detach(thread.outer);
         }
     }
 }
 
-/// Whether a directory is open. Programs that walk through directories compare device numbers, which differ at home.
+/// Returns whether a descriptor refers to a directory. Programs that walk directory trees compare device
+/// numbers, which differ at home.
 fn is_directory(descriptor: &Descriptor) -> bool {
     match descriptor.object {
         Inherited::File { flags, .. } | Inherited::Path { flags, .. } => {

@@ -16,10 +16,11 @@ use crate::run::LIMITS;
 use crate::run::descriptors::Inventory;
 use crate::sys::process::limit_of;
 
-/// Files that a process may open meanwhile and keep open. If there are more, it goes as a whole.
+/// Maximum number of files that a process may open and leave open during the pre-copy. With more, it migrates
+/// by stop-and-copy.
 const OPENED_MEANWHILE: usize = 6;
 
-/// Some file at home.
+/// Placeholder for an arbitrary file held at home.
 const FILE: Inherited = Inherited::Handle {
     handle: 0,
     flags: 0,
@@ -110,7 +111,7 @@ impl Captured {
             closed_on_execve: open.closed_on_execve.clone(),
             mapped,
             sharers: Vec::new(),
-            // The deputy has these files, and their locks.
+            // The deputy retains these files and their locks.
             locked: Vec::new(),
             of_children: of_children.map_or((false, 0), |disposition| {
                 (
@@ -118,7 +119,7 @@ impl Captured {
                     disposition.flags as u32,
                 )
             }),
-            // Home's kernel tells the deputy.
+            // Home's kernel sends the parent-death signal to the deputy.
             death_signal: false,
             image: image.encode().map_err(|error| error.to_string())?,
         };
@@ -140,7 +141,7 @@ impl Captured {
         let taken: HashSet<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
         let files = &mut guest.spawn.descriptors;
         files.retain(|descriptor| matches!(descriptor.object, Inherited::Handle { stream: false, .. }));
-        // Those that it opens next are such files, too.
+        // Reserve placeholders for the next descriptors that the process opens.
         let next = (0..)
             .filter(|number| !taken.contains(number))
             .take(OPENED_MEANWHILE);

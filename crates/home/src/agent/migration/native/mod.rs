@@ -316,7 +316,7 @@ impl Source for Natives<'_> {
                 target.unregister(deputy.pid);
             })?;
         target.deputies.remove_arriving(deputy.pid);
-        // If the link is gone, the session ends, and says so.
+        // If the link is gone, the session ends and reports that.
         for signal in news {
             let _ = target.hear_message(deputy, 0, FromDeputy::Signal(signal), None);
         }

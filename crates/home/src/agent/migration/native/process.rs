@@ -16,7 +16,8 @@ use crate::agent::deputies::DeputyEntry;
 use crate::run::stand_in;
 use crate::run::stand_in::Order;
 
-/// Only those are moved whose surroundings are the agent's own. A process of a job that is spread has its supervisor's filter, which may stay.
+/// Fails unless the process has the agent's namespaces and root and no seccomp filter. A `--spread` process
+/// may have its supervisor's filter.
 pub(in crate::agent) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
     let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     let threads =
@@ -32,7 +33,7 @@ pub(in crate::agent) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), 
         _ => "it has no program: it belongs to the kernel, or has ended".to_owned(),
     })?;
     if link("self", "exe").is_ok_and(|own| own == program) {
-        // `afield run` is about to begin its program, or the program has just ended.
+        // `afield run` is about to start its program, or the program has just exited.
         return Err(Refusal::temporary("it is afield itself"));
     }
     check_confinement(pid as i32, is_spread.into()).map_err(|refusal| refusal.to_string().into())
@@ -43,16 +44,16 @@ fn deputy_program() -> Result<Vec<u8>, String> {
     let own = fs::read_link("/proc/self/exe").map_err(|error| error.to_string())?;
     Ok(match own.exists() {
         true => own.into_os_string().into_vec(),
-        // It has been replaced since the agent was started.
+        // The executable has been replaced since the agent started.
         false => format!("/proc/{}/exe", std::process::id()).into_bytes(),
     })
 }
 
-/// A process all of whose threads are stopped. It goes on when this is dropped.
+/// A process with all its threads stopped. It resumes when this is dropped.
 pub(super) struct Process {
     pub(super) pid: u32,
     pub(super) held: Held,
-    /// The number of its end of the channel to the agent, once it has one.
+    /// The process's descriptor number for its channel to the agent, once created.
     channel: Option<RawFd>,
 }
 
@@ -81,7 +82,7 @@ impl Process {
         })
     }
 
-    /// Has its first thread make system calls.
+    /// Injects system calls into the process's main thread.
     fn inject<T>(
         &self,
         work: impl FnOnce(&Caller, &mut Injector) -> Result<T, afield_image::Error>,
@@ -90,7 +91,7 @@ impl Process {
         let blocked = ptrace::blocked(tid).map_err(|error| error.to_string())?;
         let injected = Caller::prepare(tid).and_then(|caller| {
             let result = Injector::new(tid).and_then(|mut injector| work(&caller, &mut injector));
-            // Who has been killed meanwhile needs neither.
+            // Restoring the registers or signal mask fails only if the process has been killed.
             let _ = ptrace::set_registers(tid, &caller.registers);
             result
         });
@@ -129,7 +130,7 @@ impl Process {
         }
     }
 
-    /// Gives the process an end of a channel; returns the other one.
+    /// Creates a socket pair inside the process and returns the agent's end.
     pub(super) fn make_channel(&mut self, process: &OwnedFd) -> Result<OwnedFd, String> {
         const PAGE_BYTES: u64 = 4096;
         let [ours, its] = self
@@ -156,7 +157,8 @@ impl Process {
         copy.map_err(|errno| format!("a channel to the agent: {errno}"))
     }
 
-    /// The process becomes the deputy, and runs. Gives the signals that have come for it meanwhile. An error leaves it as it was.
+    /// Makes the process execute afield as the deputy and resumes it. Returns the signals that arrived
+    /// meanwhile. On error, the process is unchanged.
     pub(super) fn execute_deputy(
         &mut self,
         image: &Image,
@@ -184,10 +186,10 @@ impl Process {
         let news =
             replace(&self.held.threads, image, &kept, &program).map_err(|refusal| refusal.to_string())?;
         self.channel = None;
-        // All that comes from now on is the guest's.
+        // Block all signals: from now on they belong to the guest.
         let _ = ptrace::set_blocked(self.pid as i32, u64::MAX);
         let news = news.into_iter().map(|signal| signal.0).collect();
-        // If it cannot be told it ends, and its guest with it.
+        // If this fails, the deputy exits, and its guest with it.
         let _ = deputy.tell_first(&order);
         self.held.release();
         self.held.threads.clear();

@@ -1,4 +1,4 @@
-//! A connection to which more has been written than home's kernel has room for, and whose peer does not read.
+//! Tests of a connection with a write backlog whose peer is not reading.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn call(streams: &Streams, id: u64, number: u32, argument: i32) -> Passing {
     streams.pass_call(&header, id, header.as_bytes())
 }
 
-/// What the peer reads until the end.
+/// Reads from `peer` until EOF and returns the byte count.
 fn read(mut peer: TcpStream, streams: &Streams) -> usize {
     let reader = std::thread::spawn(move || peer.read_to_end(&mut Vec::new()));
     while !reader.is_finished() {

@@ -1,4 +1,4 @@
-//! Pipes and files that a job has from home.
+//! Tests of pipes and files that a job inherits from home.
 
 use std::io::{PipeReader, PipeWriter, pipe};
 
@@ -9,7 +9,7 @@ use super::*;
 use crate::agent::explain::Job;
 use crate::channel::Incoming;
 
-/// The node is told of it with the first answer.
+/// Registers an inherited file, whose state is pushed to the node from its first use.
 fn begin(streams: &Streams, file: OwnedFd) {
     streams.inherited(PID, HANDLE);
     assert_eq!(ask(streams, HandleOp::Write, 1), Passing::Begin);
@@ -42,7 +42,7 @@ fn what_is_printed_arrives_and_counts() {
     let room = first.limit.get() as usize;
     assert!(streams.append(HANDLE, Some(PID), &vec![b'x'; room]).unwrap());
     assert!(is_clear(&streams));
-    // Nobody has read it: who writes more waits with the deputy.
+    // The pipe has not been read, so there is no new credit and further writes go through the deputy.
     assert_eq!(told(&streams), []);
     assert!(!streams.keep_exit(exit()));
     reader.read_exact(&mut vec![0; room]).unwrap();
@@ -80,7 +80,7 @@ fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waitin
     ];
     assert!(others.iter().all(|other| !streams.keep_exit(*other)));
     assert!(streams.keep_exit(exit()));
-    // Another writer's come in between, and cut none in two.
+    // Another writer's lines may interleave, but must not split any line.
     let other = std::thread::spawn(move || {
         for _ in 0..50 {
             writer.write_all(&[b'b'; LINE]).unwrap();
@@ -97,7 +97,8 @@ fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waitin
     assert_eq!(streams.free_exits().len(), 1);
 }
 
-/// Also if it ends without having done that: nobody reads to the end of a pipe that is kept open.
+/// Output is also released if the deputy exits without confirming. Otherwise the pipe would stay open and its
+/// reader would never see EOF.
 #[test]
 fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
     let streams = Streams::new(None).unwrap();
@@ -120,14 +121,14 @@ fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
         told(&streams);
         assert!(!is_clear(&streams));
         if text == "first " {
-            // Its size depends on what was written, and what there is to read does not.
+            // `fstat` depends on the pending write, but a read does not.
             assert_eq!(ask(&streams, HandleOp::Stat, 70), Passing::Kept);
             assert_eq!(ask(&streams, HandleOp::Read, 71), Passing::On);
             streams.answered(71);
         }
         match text {
             "first " => streams.is_done(&deputy),
-            // It may itself wait for this end.
+            // The deputy may itself be waiting for this exit.
             "second " => assert!(!streams.keep_exit(exit())),
             _ => streams.left(PID),
         }
@@ -178,7 +179,7 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
     let (reader, mut writer) = pipe().unwrap();
     writer.write_all(b"first ").unwrap();
     begin(&streams, reader.try_clone().unwrap().into());
-    // Not as long as others may read it.
+    // No read-ahead while other processes may read the pipe.
     assert_eq!(told(&streams), []);
     streams.know_others(HANDLE, Others::default());
     let payload = told(&streams);
@@ -191,7 +192,7 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
     let news = only(&payload);
     let end = libc::POLLHUP as u32;
     assert_eq!((news.data, news.head.ready.get()), (&b"second"[..], IN | end));
-    // What the guest has not read is there for whoever reads next.
+    // Data that the guest has not read remains for the next reader.
     streams.consume(HANDLE, 6);
     let mut rest = String::new();
     (&reader).read_to_string(&mut rest).unwrap();

@@ -1,4 +1,4 @@
-//! Connections of UNIX sockets.
+//! Tests of read-ahead on UNIX sockets.
 
 use std::io::{IoSlice, Write};
 use std::mem::MaybeUninit;
@@ -8,7 +8,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
 use super::*;
 
-/// A guest's end that is told of ahead, and its peer.
+/// Returns a guest's socket with read-ahead active, and its peer.
 fn told_of(streams: &Streams) -> (UnixStream, UnixStream) {
     let (guest, peer) = UnixStream::pair().unwrap();
     streams.connected(PID, HANDLE, None, true);
@@ -68,6 +68,6 @@ fn who_sends_more_than_bytes_is_asked() {
     assert!(gift.push(SendAncillaryMessage::ScmRights(&files)));
     rustix::net::sendmsg(&peer, &[IoSlice::new(b"x")], &mut gift, SendFlags::empty()).unwrap();
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
-    // It is all there.
+    // The data has not been consumed.
     assert_eq!(crate::sys::stream::waiting(guest.as_fd()), Ok(1));
 }
