@@ -1,4 +1,4 @@
-//! Taking the image of a stopped process.
+//! Captures the image of a stopped process.
 
 use std::fs::File;
 
@@ -23,17 +23,17 @@ use crate::{checks, pages, settings};
 /// `MEMBARRIER_CMD_GET_REGISTRATIONS`
 const BARRIER_REGISTRATIONS: u64 = 1 << 9;
 
-/// Most instructions that a thread needs to leave the vDSO.
+/// Maximum number of single steps to get a thread out of the vDSO.
 const STEPS_MAX: usize = 100_000;
 
-/// Calls of one list.
+/// Maximum number of injected calls per batch.
 const RECORDS: usize = 256;
 const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 
-/// What a call writes: none of those made here writes more.
+/// Size of an injected call's output buffer; enough for every call in this module.
 const RESULT_BYTES: usize = 32;
 
-/// A thread that is looked at, and what it had before.
+/// A thread being captured, with the state to restore afterwards.
 struct Frozen {
     tid: i32,
     inner: u32,
@@ -42,13 +42,14 @@ struct Frozen {
     slept_ns: u64,
 }
 
-/// Takes the image of a process whose threads (the first one first) are all stopped by the calling thread, each on its way back to its
-/// program. Afterwards they are as they were, whether that succeeds or not, and can simply be continued.
+/// Captures the image of a process. The calling thread must have ptrace-stopped all `threads` (leader first)
+/// on their return to user mode. On success or failure they are left as they were and can be resumed.
 ///
-/// Whether the program has a system-call filter of its own is for the caller to see, who knows his.
+/// The caller must check whether the program has its own seccomp filter, since only the caller knows which
+/// filters it installed.
 ///
 /// # Errors
-/// [`Error::Refused`] says why a process cannot be moved.
+/// [`Error::Refused`] gives the reason why the process cannot be moved.
 pub fn capture(threads: &[ThreadId], sleepers: &Sleepers) -> Result<Image, Error> {
     let leader = threads.first().ok_or(Error::Malformed("no thread"))?.outer;
     let status = procfs::status(leader)?;
@@ -56,15 +57,16 @@ pub fn capture(threads: &[ThreadId], sleepers: &Sleepers) -> Result<Image, Error
     let mut frozen = Vec::with_capacity(threads.len());
     let image = freeze(threads, &status, sleepers, &mut frozen).and_then(|()| look(&frozen, &status));
     for thread in &frozen {
-        // Who has been killed meanwhile needs neither.
+        // These fail harmlessly if the thread has been killed.
         let _ = ptrace::set_registers(thread.tid, &thread.registers);
         let _ = ptrace::set_blocked(thread.tid, thread.blocked);
     }
     image
 }
 
-/// Has a stopped thread make a call that does not wait. Returns the kernel's result, which may be a negated errno, and the signal with which the
-/// caller has to continue the thread (0: none). The thread then goes on as if it had not been stopped.
+/// Injects a non-blocking system call into a stopped thread. Returns the raw result, which may be a negated
+/// errno, and the signal with which the caller must resume the thread (0 for none). The thread then continues
+/// as if it had not been stopped.
 pub fn call_once(tid: i32, call: Call) -> Result<(i64, i32), Error> {
     let mut registers = ptrace::registers(tid).step("registers")?;
     if !registers.is_native() {
@@ -81,7 +83,7 @@ pub fn call_once(tid: i32, call: Call) -> Result<(i64, i32), Error> {
         let result = injector.call(&caller, call)?;
         Ok((result, injector.was_stopped()))
     });
-    // Who has been killed meanwhile needs neither.
+    // These fail harmlessly if the thread has been killed.
     let _ = ptrace::set_registers(tid, &registers);
     let _ = ptrace::set_blocked(tid, blocked);
     made.map(|(result, was_stopped)| (result, if was_stopped { libc::SIGSTOP } else { 0 }))
@@ -101,7 +103,8 @@ pub(crate) fn has_pending_trap(tid: i32) -> bool {
     signals.flatten().any(|signal| signal.number() == libc::SIGTRAP)
 }
 
-/// Blocks signals in all threads, and has them leave places that exist only here.
+/// Blocks signals in all threads and moves them out of the vDSO and of rseq critical sections, which cannot
+/// be resumed elsewhere.
 fn freeze(
     threads: &[ThreadId],
     status: &Status,
@@ -153,9 +156,9 @@ fn freeze(
     Ok(())
 }
 
-/// A thread in a restartable sequence goes on where that is aborted, as whenever the kernel has stopped it there.
+/// Redirects a thread in a restartable sequence to its abort handler, as the kernel does on preemption.
 fn leave_sequence(tid: i32, registers: &mut Registers) {
-    /// Where the area has the address of the sequence.
+    /// Offset of the `rseq_cs` pointer in the rseq area.
     const SEQUENCE: u64 = 8;
     let Ok(Some(area)) = ptrace::sequence_area(tid) else {
         return;
@@ -167,18 +170,18 @@ fn leave_sequence(tid: i32, registers: &mut Registers) {
     let Ok(sequence @ 1..) = word(area.address.wrapping_add(SEQUENCE)) else {
         return;
     };
-    // Version and flags, start, length, abort handler.
+    // `struct rseq_cs`: version and flags, start, length, abort handler.
     let [Ok(start), Ok(length), Ok(abort)] = [8, 16, 24].map(|at| word(sequence.wrapping_add(at))) else {
         return;
     };
     if registers.rip.wrapping_sub(start) < length {
         registers.rip = abort;
     }
-    // The program only loses a hint that is not true any more.
+    // Clearing `rseq_cs` only discards a stale hint.
     let _ = memory::write(tid, area.address.wrapping_add(SEQUENCE), &[0; 8]);
 }
 
-/// All that is pending for a thread, or for its process.
+/// Returns the signals pending for a thread, or for its process.
 fn pending(tid: i32, of_process: bool) -> Result<Vec<Signal>, Error> {
     let mut signals = Vec::new();
     loop {
@@ -193,7 +196,7 @@ fn pending(tid: i32, of_process: bool) -> Result<Vec<Signal>, Error> {
     }
 }
 
-/// Memory in the process for what calls write.
+/// Scratch memory in the tracee for the output of injected calls.
 struct Scratch {
     start: u64,
     length: u64,
@@ -256,7 +259,7 @@ fn look(frozen: &[Frozen], status: &Status) -> Result<Image, Error> {
     image
 }
 
-/// The kernel has set `SIGTRAP` back to its default if it was ignored.
+/// Ignores `SIGTRAP` again if the process ignored it. The traps caused by injection reset it to the default.
 fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Result<(), Error> {
     if status.ignored & !ALL_BUT_TRAP == 0 {
         return Ok(());
@@ -269,10 +272,11 @@ fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Re
     Ok(())
 }
 
-/// The index of the process's program among the files. That is found by its path: to ask for its inode might be to ask another machine,
-/// which may wait for us.
+/// Returns the index of the executable among the mapped files. Matches by path, because `stat` could need
+/// another machine that is waiting for us.
 ///
-/// Whether the path is marked as deleted may have changed since the mappings were read: the kernel marks names of FUSE that it has to look up again.
+/// The path's "(deleted)" mark may have changed since the mappings were read: the kernel also applies it to
+/// FUSE entries that need a new lookup.
 fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     let path = std::fs::read_link(format!("/proc/{tid}/exe")).step("the program's path")?;
     let shown = path.as_os_str().as_encoded_bytes();
@@ -285,7 +289,7 @@ fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     if let Some(index) = is_there(deleted).or_else(|| is_there(!deleted)) {
         return Ok(index as u32);
     }
-    // It has unmapped all of it.
+    // The process has unmapped its whole executable.
     Ok(maps.file(MappedFile {
         path: bare.to_vec(),
         deleted,
@@ -307,7 +311,7 @@ fn read_vdso(tid: i32, mappings: &[Mapping]) -> Result<Vec<u8>, Error> {
     Ok(code)
 }
 
-/// Calls whose answers are about the process.
+/// Collects process-wide state through injected system calls.
 fn ask(
     injector: &mut Injector,
     frozen: &[Frozen],
@@ -503,7 +507,7 @@ fn look_at_threads(
         answers.calls[all + 2] = Call::new(libc::SYS_clock_gettime, [monotonic, scratch.result(all + 2)]);
         answers.make(injector, caller)?;
         let [stack, flags, size, _] = answers.read(all, "a signal stack")?;
-        // The kernel may be built without telling it.
+        // `PR_GET_TID_ADDRESS` may be configured out of the kernel.
         let clear_tid = answers.read(all + 1, "the address of a thread's id")?[0];
         let [seconds, nanoseconds, ..] = answers.read(all + 2, "the time")?;
 
@@ -537,7 +541,7 @@ fn look_at_threads(
     Ok(())
 }
 
-/// Calls that write results, and these.
+/// A batch of injected calls with their return values and output buffers.
 struct Answers<'a> {
     scratch: &'a Scratch,
     calls: Vec<Call>,
@@ -555,7 +559,8 @@ impl<'a> Answers<'a> {
         }
     }
 
-    /// Adds a call for each of these, which gets a place for its result; returns the first one's index.
+    /// Adds one call per item, passing it the address of its output buffer. Returns the index of the first
+    /// call.
     fn add<T>(&mut self, of: &[T], call: impl Fn(&T, u64) -> Call) -> usize {
         let first = self.calls.len();
         let calls = of.iter().enumerate();
@@ -570,7 +575,7 @@ impl<'a> Answers<'a> {
         memory::read(caller.tid, self.scratch.results, &mut self.written).step("reading results")
     }
 
-    /// What a call that has to have succeeded has written.
+    /// Returns a call's output buffer, or an error if the call failed.
     fn read(&self, index: usize, step: &str) -> Result<[u64; 4], Error> {
         succeeded(self.results.get(index).copied().unwrap_or(-1)).step(step)?;
         let written = self.written.get(index * RESULT_BYTES..).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What can go wrong, in words for the user who moves a process.
+//! Errors, worded for the user who moves a process.
 
 use std::io;
 
@@ -11,28 +11,28 @@ pub enum Refusal {
     /// It has state that the state table refuses.
     #[error("{0}")]
     State(String),
-    /// The caller may not trace it.
+    /// The caller is not permitted to trace the process.
     #[error("it cannot be stopped: {why}")]
     NotAllowed { why: &'static str },
-    /// Threads whose ids the program has noted where nobody can correct them.
+    /// Thread IDs cannot be preserved, and the program stores them where they cannot be patched.
     #[error(
         "its threads must keep their ids (as in Go programs), which requires a capability that you lack \
          (cap_checkpoint_restore)"
     )]
     ThreadIds,
-    /// A thread runs code of another kind.
+    /// A thread runs 32-bit code.
     #[error("it runs 32-bit code")]
     NotNative,
-    /// It has memory that belongs to something in its kernel.
+    /// The process has memory that belongs to a kernel object.
     #[error("{}", KERNEL_MEMORY.refusal(.what))]
     KernelMemory { what: &'static str },
-    /// It shares memory by an identifier that others may attach to.
+    /// The process has attached a System V shared memory segment, which others may attach to.
     #[error("{}", afield_abi::state::shared::SYSTEM_V.refusal(format_args!("shared memory segment {id}")))]
     SharedSegment { id: u64 },
-    /// A thread uses registers that the target's processor has not.
+    /// A thread uses registers that the target's CPU lacks.
     #[error("the target's processor lacks part {part} of the extended registers, which a thread uses")]
     ExtendedState { part: u8 },
-    /// The functions of the former kernel's vDSO cannot be led to the target's.
+    /// The source kernel's vDSO functions cannot be redirected to the target's.
     #[error("its vDSO is damaged or has an unknown layout")]
     Vdso,
 }
@@ -44,22 +44,22 @@ impl Refusal {
     }
 }
 
-/// An error of this crate.
+/// An error while capturing or restoring a process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The process cannot be moved, and continues where it is.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// A thread has ended meanwhile; its wait status.
+    /// A thread exited during the operation, with this wait status.
     #[error("thread {tid} has ended (wait status {status:#x})")]
     Ended { tid: i32, status: i32 },
-    /// A thread has stopped where it should not.
+    /// A thread stopped for an unexpected signal during an injected call.
     #[error("thread {tid} stopped with signal {signal} during an injected system call")]
     Signalled { tid: i32, signal: i32 },
-    /// The kernel refused something.
+    /// A system call failed.
     #[error("{step}: {source}")]
     Kernel { step: String, source: io::Error },
-    /// An image that no capture makes, or another version's.
+    /// The image is invalid or has another format version.
     #[error("invalid or unsupported process image: {0}")]
     Malformed(&'static str),
 }

@@ -1,4 +1,4 @@
-//! Stopping a process that nobody traces yet.
+//! Attaches to an untraced process and stops it.
 
 use std::fs;
 
@@ -10,29 +10,29 @@ use crate::sys::ptrace::{self, Resume};
 use crate::waits::Sleepers;
 use crate::{monitor, procfs};
 
-/// The events of which the functions of this crate have to hear.
+/// The ptrace options that this crate relies on.
 pub(crate) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
     | libc::PTRACE_O_TRACECLONE
     | libc::PTRACE_O_TRACEEXEC;
 
-/// A process whose threads are all stopped by the calling thread. If that ends, they run on.
+/// A process whose threads are all ptrace-stopped by the calling thread. They resume if that thread exits.
 #[derive(Debug)]
 pub struct Held {
-    /// Its threads, the first one first.
+    /// The stopped threads, leader first.
     pub threads: Vec<ThreadId>,
-    /// How long they had slept.
+    /// How long each thread had been sleeping when it was stopped.
     pub sleepers: Sleepers,
     /// A signal had stopped the process. The kernel stops it again when it is released, unless `SIGCONT` has arrived.
     pub is_group_stopped: bool,
 }
 
 impl Held {
-    /// Stops a process.
+    /// Stops all threads of a process.
     ///
     /// # Errors
-    /// [`Refusal::NotAllowed`] says who may do so.
+    /// [`Refusal::NotAllowed`] explains why tracing is not permitted.
     pub fn stop(pid: i32) -> Result<Self, Error> {
         let mut held = Self {
             threads: Vec::new(),
@@ -54,7 +54,7 @@ impl Held {
     }
 
     fn stop_all(&mut self, pid: i32) -> Result<(), Error> {
-        // Those that run make others meanwhile.
+        // Repeat, because threads that still run may create more.
         loop {
             let mut none = true;
             for tid in procfs::threads(pid).step("looking for its threads")? {
@@ -62,10 +62,10 @@ impl Held {
                     continue;
                 }
                 none = false;
-                // With options already, what it makes before it stops would be traced as well.
+                // Seize without options, or children created before the stop would be traced too.
                 match ptrace::seize(tid, 0) {
                     Ok(()) => {}
-                    // The kernel says `EPERM` of a thread that has just ended, and `ESRCH` only when it is gone.
+                    // A thread that has just exited gives `EPERM`; `ESRCH` comes only after it is reaped.
                     Err(_) if tid != pid && is_vanishing(tid) => continue,
                     Err(_) => return Err(why_not(pid).into()),
                 }
@@ -91,7 +91,7 @@ impl Held {
                 self.is_group_stopped |= libc::WSTOPSIG(status) != libc::SIGTRAP;
                 return ptrace::set_options(tid, OPTIONS).step("tracing a thread");
             }
-            // A signal came first, or an event; either is passed on, and cancels the interruption.
+            // A signal or event came first and cancelled the interrupt. Pass it on and interrupt again.
             let signal = if status >> 16 == 0 {
                 libc::WSTOPSIG(status)
             } else {
@@ -102,7 +102,7 @@ impl Held {
         }
     }
 
-    /// Lets all go on without a tracer.
+    /// Detaches from all threads, which resumes them.
     pub fn release(&self) {
         for thread in &self.threads {
             monitor::detach(thread.outer);
@@ -110,7 +110,7 @@ impl Held {
     }
 }
 
-/// Whether a thread has ended, and no tracer keeps it as a zombie.
+/// Returns whether a thread has exited and is not held as a zombie by a tracer.
 fn is_vanishing(tid: i32) -> bool {
     match procfs::status(tid) {
         Ok(status) => status.has_ended && status.tracer == 0,
@@ -118,7 +118,7 @@ fn is_vanishing(tid: i32) -> bool {
     }
 }
 
-/// Why a process cannot be stopped by us.
+/// Diagnoses why attaching to a process failed.
 fn why_not(pid: i32) -> Refusal {
     let tracer = procfs::status(pid).map_or(0, |status| status.tracer);
     if tracer != 0 {

@@ -1,4 +1,4 @@
-//! Where a program has noted the ids of its threads.
+//! Finds where a program stores its thread IDs.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,9 @@ use crate::image::Image;
 use crate::pages;
 use crate::sys::memory;
 
-/// Whether all threads but the first one have their ids where the kernel is to clear them at their ends, as the C library notes them: then they can be corrected, and the process can be made anew
-/// where threads cannot choose their ids. `pieces` are all that [`crate::Pages`] gives.
+/// Returns whether every non-leader thread stores its ID at its `clear_child_tid` address, as the C library
+/// does. If so, the IDs can be patched, and the process can be restored without the privilege to choose them.
+/// `pieces` is the complete output of [`crate::Pages`].
 pub fn notes_ids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
     let mut wanted: Vec<(u64, u32)> = image
         .threads

@@ -1,7 +1,7 @@
-//! What a process is when it is not running, but for its pages and descriptors.
+//! The saved state of a process, excluding page contents and descriptors.
 //!
-//! An image comes over a link from another machine. [`Image::decode`] checks everything on which this crate relies; what the
-//! process itself would notice (a wrong register, say) it does not judge.
+//! Images arrive from other machines. [`Image::decode`] validates everything that this crate relies on, but
+//! not state that affects only the process itself, such as register values.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,59 +14,59 @@ use crate::settings::Settings;
 use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
-/// Changes whenever the encoding does.
+/// Image format version. Must change whenever the encoding does.
 const VERSION: u32 = 2;
 
-/// Bytes of a page.
+/// Page size in bytes.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// The first address that no program can have.
+/// End of the user address space (exclusive).
 pub const ADDRESS_END: u64 = 0x7fff_ffff_f000;
 
-/// Most threads of a process.
+/// Maximum number of threads in an image.
 const THREADS_MAX: usize = 32_768;
-/// Most mappings: the default of `vm.max_map_count` is 65,530, and games raise it.
+/// Maximum number of mappings in an image. `vm.max_map_count` defaults to 65,530, but games raise it.
 const MAPPINGS_MAX: usize = 1 << 20;
-/// Most signals that wait for a process or thread.
+/// Maximum number of pending signals per process or thread.
 pub(crate) const SIGNALS_MAX: usize = 1024;
-/// Most bytes of the auxiliary vector.
+/// Maximum size of the auxiliary vector.
 const AUXILIARY_BYTES_MAX: usize = 4096;
-/// Where `si_code` is in a `siginfo_t`.
+/// Location of `si_code` in a `siginfo_t`.
 const CODE: std::ops::Range<usize> = 8..12;
-/// Most POSIX timers.
+/// Maximum number of POSIX timers in an image.
 const TIMERS_MAX: usize = 4096;
 
-/// A thread by its two ids.
+/// A thread's IDs in its tracer's pid namespace and in its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ThreadId {
-    /// In the pid namespace of the process that traces it.
+    /// Thread ID in the tracer's pid namespace.
     pub outer: i32,
-    /// In the innermost one, where it lives.
+    /// Thread ID in the thread's own (innermost) pid namespace.
     pub inner: u32,
 }
 
-/// A process.
+/// The saved state of a process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// The machine on which the program was executed.
     pub origin: Origin,
     /// The frames of the signal handlers that are running.
     pub signal_frames: Vec<SignalFrame>,
-    /// Its address space, ascending.
+    /// Memory mappings in ascending address order.
     pub mappings: Vec<Mapping>,
-    /// The files that are mapped, each once, and its program.
+    /// The mapped files and the executable, without duplicates.
     pub files: Vec<MappedFile>,
-    /// Which of them its program is (`/proc/PID/exe`).
+    /// Index of the executable (`/proc/PID/exe`) in `files`.
     pub executable: u32,
-    /// Which pages of private memory there are, if some were sent before ([`crate::Tracking::finish`]).
+    /// The populated ranges of private memory. Set only after a pre-copy ([`crate::Tracking::finish`]).
     pub present: Option<Vec<Span>>,
-    /// The kernel's notes of it.
+    /// The address space layout that the kernel records.
     pub memory: Memory,
-    /// The code that the kernel has given it, as it was mapped.
+    /// Contents of the vDSO as it was mapped.
     pub vdso: Vec<u8>,
-    /// What it does with signals; those that are missing are at their default.
+    /// Signal dispositions. Unlisted signals have the default action.
     pub dispositions: Vec<Disposition>,
-    /// Signals that wait for any of its threads.
+    /// Signals pending for the process as a whole.
     pub pending: Vec<Signal>,
     /// Real, virtual and profiling timer: interval and time left, in microseconds.
     pub interval_timers: [(u64, u64); 3],
@@ -86,19 +86,19 @@ pub struct Image {
     /// The result of [`Image::find_lock_owners`], if threads may get new ids.
     #[serde(skip)]
     pub lock_owners: std::collections::BTreeMap<u64, u32>,
-    /// Commands by which it has registered for `membarrier`.
+    /// Bitmask of the process's `membarrier` registrations.
     pub barriers: u32,
-    /// `PR_GET_DUMPABLE`
+    /// The `PR_GET_DUMPABLE` flag.
     pub dumpable: bool,
     /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture`] adds it.
     pub bindings: Vec<crate::Binding>,
     /// The System V objects that it could use. They are not restored.
     pub system_v: Vec<crate::IpcObject>,
-    /// Its threads, the first one first.
+    /// Saved threads, leader first.
     pub threads: Vec<Thread>,
 }
 
-/// Addresses that the kernel keeps of an address space (`PR_SET_MM_MAP`).
+/// The address space layout that the kernel records (`PR_SET_MM_MAP`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct Memory {
@@ -109,14 +109,14 @@ pub struct Memory {
     pub start_stack: u64,
     pub arguments: Area,
     pub environment: Area,
-    /// The auxiliary vector, as `/proc/PID/auxv` has it.
+    /// The auxiliary vector from `/proc/PID/auxv`.
     pub auxiliary: Vec<u8>,
 }
 
 /// Start and end of an area that need not be mapped.
 pub type Area = (u64, u64);
 
-/// What a process does with a signal (`struct sigaction` of the kernel).
+/// A signal's disposition (the kernel's `struct sigaction`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct Disposition {
@@ -132,19 +132,20 @@ pub struct Disposition {
 pub struct Signal(pub Vec<u8>);
 
 impl Signal {
-    /// Its number.
+    /// Returns the signal number.
     pub fn number(&self) -> i32 {
         self.0.first_chunk().copied().map_or(0, i32::from_ne_bytes)
     }
 
-    /// Whether an instruction of the thread for which it waits has caused it, and does so again when it is executed again.
+    /// Returns whether this is a synchronous fault, which recurs when the instruction is re-executed.
     pub(crate) fn is_fault(&self) -> bool {
         let faults = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE];
         faults.contains(&self.number()) && self.code() > 0
     }
 
-    /// It, as another process sends it. The kernel takes signals that instructions cause ahead of all others, blocked or not, and so between the calls that are
-    /// made for moving a thread.
+    /// Returns a copy in which a kernel-generated `SIGTRAP` or `SIGSYS` is marked `SI_USER`. The kernel
+    /// dequeues synchronous signals first, even if blocked, so they would be delivered between injected
+    /// calls.
     pub(crate) fn as_sent(&self) -> Self {
         let mut info = self.0.clone();
         if [libc::SIGTRAP, libc::SIGSYS].contains(&self.number())
@@ -156,13 +157,13 @@ impl Signal {
         Self(info)
     }
 
-    /// `si_code`
+    /// Returns `si_code`.
     fn code(&self) -> i32 {
         let code = self.0.get(CODE).and_then(<[u8]>::first_chunk);
         code.copied().map_or(0, i32::from_ne_bytes)
     }
 
-    /// Whether a timer of the process has sent it.
+    /// Returns whether one of the process's timers generated the signal.
     pub(crate) fn is_of_timer(&self) -> bool {
         match self.code() {
             libc::SI_TIMER => true,
@@ -175,21 +176,21 @@ impl Signal {
 /// A timer made by `timer_create`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timer {
-    /// The program's number for it.
+    /// The timer ID that the program uses.
     pub id: i32,
-    /// `CLOCK_*`
+    /// Clock ID (`CLOCK_*`).
     pub clock: i32,
-    /// `SIGEV_*`
+    /// Notification method (`SIGEV_*`).
     pub notify: i32,
-    /// What it sends,
+    /// Signal sent on expiry.
     pub signal: i32,
-    /// with this value,
+    /// The `sigev_value` sent with the signal.
     pub value: u64,
-    /// to this thread if `notify` is `SIGEV_THREAD_ID`.
+    /// Thread that receives the signal if `notify` is `SIGEV_THREAD_ID`.
     pub thread: i32,
     /// Interval, in seconds and nanoseconds.
     pub interval: (i64, i64),
-    /// Time left, likewise.
+    /// Time until expiry, in seconds and nanoseconds.
     pub left: (i64, i64),
 }
 
@@ -210,59 +211,59 @@ impl Timer {
     }
 }
 
-/// A thread.
+/// The saved state of a thread.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thread {
-    /// Its id in the innermost pid namespace.
+    /// Thread ID in the innermost pid namespace.
     pub id: u32,
-    /// Its name (`comm`).
+    /// Thread name (`comm`).
     pub name: Vec<u8>,
-    /// General registers, as they are to be when it runs on.
+    /// General-purpose registers with which the thread resumes.
     pub registers: Registers,
-    /// All others.
+    /// Floating-point, vector and other extended registers.
     pub state: ExtendedState,
     /// `prctl` options and scheduling.
     pub settings: Settings,
-    /// Signals that it blocks.
+    /// The thread's signal mask.
     pub blocked: u64,
-    /// Signals that wait for it alone.
+    /// Signals pending for this thread only.
     pub pending: Vec<Signal>,
     /// `sigaltstack`: address, flags and size.
     pub alternate_stack: (u64, i32, u64),
-    /// Address, size and signature of its area for restartable sequences.
+    /// Address, size and signature of the thread's rseq area.
     pub sequences: Option<(u64, u32, u32)>,
-    /// Head and length of its list of robust futexes.
+    /// Head and length of the thread's robust futex list.
     pub robust_list: (u64, u64),
-    /// What is cleared when it ends (`set_tid_address`).
+    /// Address that the kernel clears when the thread exits (`set_tid_address`).
     pub clear_tid: u64,
     /// The CPUs to which it is [restricted](crate::affinity::restriction).
     pub cpus: Vec<u16>,
-    /// It is in a wait that the kernel continues (`restart_syscall`) and has to be told of.
+    /// An interrupted timed wait whose `restart_syscall` state must be recreated in the target's kernel.
     pub wait: Option<Wait>,
 }
 
-/// A wait with a time limit.
+/// An interrupted system call with a timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// The call by which it began.
+    /// Number of the system call that started the wait.
     pub call: i64,
     /// When it ends, in nanoseconds of `CLOCK_MONOTONIC` as the process sees it.
     pub deadline_ns: u64,
 }
 
 impl Image {
-    /// The image as bytes.
+    /// Serializes the image.
     ///
     /// # Errors
-    /// None that a capture's image can have.
+    /// Never fails for a captured image.
     pub fn encode(&self) -> Result<Vec<u8>, Error> {
         postcard::to_stdvec(&(VERSION, self)).map_err(|_| Error::Malformed("it cannot be encoded"))
     }
 
-    /// Reads and checks one.
+    /// Deserializes and validates an image.
     ///
     /// # Errors
-    /// If it is another version's, or not as captures make it.
+    /// Fails if the image is malformed or has another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         let (version, rest) =
             postcard::take_from_bytes::<u32>(bytes).map_err(|_| Error::Malformed("it is empty"))?;
@@ -324,7 +325,7 @@ impl Image {
     }
 }
 
-/// Whether a span is one of pages that programs can have.
+/// Returns whether a span is non-empty, page-aligned and within the user address space.
 fn is_aligned(span: &Span) -> bool {
     span.start < span.end
         && span.end <= ADDRESS_END
@@ -332,10 +333,10 @@ fn is_aligned(span: &Span) -> bool {
         && span.end.is_multiple_of(PAGE_BYTES)
 }
 
-/// Checks an address space that came from elsewhere.
+/// Validates mappings received from another machine.
 ///
 /// # Errors
-/// If mappings are not aligned, not ascending, or not where programs can have them.
+/// Fails if the mappings are unaligned, unsorted or outside the user address space.
 pub fn check_mappings(mappings: &[Mapping], files: usize) -> Result<(), Error> {
     let whole = |mapping: &Mapping| {
         let within = |guard: &Span| {

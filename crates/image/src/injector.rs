@@ -17,17 +17,17 @@ use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 use crate::{maps, procfs};
 
-/// A stopped thread that makes calls, and the registers that they begin with.
+/// A stopped thread that executes injected calls.
 #[derive(Debug, Clone, Copy)]
 pub struct Caller {
-    /// The thread.
+    /// Thread ID in the tracer's pid namespace.
     pub tid: i32,
-    /// Its registers.
+    /// Registers from which each injected call starts.
     pub registers: Registers,
 }
 
 impl Caller {
-    /// Has a thread take no signals, and be ready to make calls.
+    /// Prepares a thread for injection: blocks all signals but `SIGTRAP` and saves its registers.
     pub fn prepare(tid: i32) -> Result<Self, Error> {
         ptrace::set_blocked(tid, ALL_BUT_TRAP).step("blocking signals")?;
         let registers = ptrace::registers(tid).step("registers")?;
@@ -35,10 +35,10 @@ impl Caller {
     }
 }
 
-/// The signals that are blocked in threads that make calls.
+/// Signal mask of a thread during injection.
 pub const ALL_BUT_TRAP: u64 = !(1 << (libc::SIGTRAP - 1));
 
-/// Where the stub is in a process.
+/// Location of the batch stub and its records in the tracee.
 #[derive(Debug, Clone, Copy)]
 struct Stub {
     code: u64,
@@ -46,7 +46,7 @@ struct Stub {
     records_max: usize,
 }
 
-/// Has threads of one process make calls.
+/// Injects system calls into the threads of one process.
 #[derive(Debug)]
 pub struct Injector {
     tid: i32,
@@ -54,17 +54,17 @@ pub struct Injector {
     /// Calls must not cause `SIGTRAP`.
     avoids_traps: bool,
     stub: Option<Stub>,
-    /// A process that was to stop (`SIGSTOP`) does so when its threads go on.
+    /// Whether a `SIGSTOP` arrived during injection. It is deferred until the threads resume.
     stopped: bool,
-    /// Who has been made by the last call.
+    /// The thread or process created by the last injected call.
     child: Option<i32>,
 }
 
-/// Bytes in front of the records of the stub's page.
+/// Size of the stub's code page, which precedes the records.
 pub(crate) const STUB_PAGE_BYTES: u64 = 4096;
 
 impl Injector {
-    /// For the process of a stopped thread.
+    /// Creates an injector for the process of a stopped thread.
     pub fn new(tid: i32) -> Result<Self, Error> {
         let code = maps::vdso_of(tid).step("the vDSO's address")?;
         let code = code
@@ -86,12 +86,12 @@ impl Injector {
         })
     }
 
-    /// Where the instruction is that makes calls.
+    /// Returns the address of the `syscall` instruction used for injection.
     pub(crate) fn instruction(&self) -> u64 {
         self.instruction
     }
 
-    /// It has been moved.
+    /// Updates the address of the `syscall` instruction after the vDSO has moved.
     pub(crate) fn set_instruction(&mut self, instruction: u64) {
         self.instruction = instruction;
     }
@@ -111,7 +111,7 @@ impl Injector {
         !self.avoids_traps
     }
 
-    /// Waits for a thread that another has made.
+    /// Waits for a thread's next stop. Fails if it exits instead.
     pub(crate) fn wait(&mut self, tid: i32) -> Result<i32, Error> {
         let status = ptrace::wait(tid).step("waiting for a thread")?;
         match libc::WIFSTOPPED(status) {
@@ -128,19 +128,19 @@ impl Injector {
             let signal = libc::WSTOPSIG(status);
             match status >> 16 {
                 0 if signal & !0x80 == libc::SIGTRAP => return Ok(()),
-                // Nothing blocks it; it is kept for later.
+                // `SIGSTOP` cannot be blocked, so defer it.
                 0 if signal == libc::SIGSTOP => self.stopped = true,
                 0 => return Err(Error::Signalled { tid, signal }),
                 libc::PTRACE_EVENT_CLONE | libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK => {
                     self.child = Some(ptrace::event_message(tid).step("a new thread's id")? as i32);
                 }
-                // A filter's stop, one that was asked for earlier, or the thread's end, which is reported next.
+                // A seccomp stop, an earlier interrupt, or an exit stop (the exit itself is reported next).
                 _ => {}
             }
         }
     }
 
-    /// Makes one call; returns what the kernel does, a negated errno included.
+    /// Injects one call and returns its raw result, which may be a negated errno.
     pub fn call(&mut self, caller: &Caller, call: Call) -> Result<i64, Error> {
         if !self.may_trap(caller.tid) {
             self.begin(caller, call)?;
@@ -155,12 +155,13 @@ impl Injector {
         Ok(ptrace::registers(caller.tid).step("registers")?.result())
     }
 
-    /// Makes one call that has to succeed.
+    /// Injects one call and turns its failure into an error.
     pub fn must(&mut self, caller: &Caller, step: &str, call: Call) -> Result<u64, Error> {
         succeeded(self.call(caller, call)?).step(step)
     }
 
-    /// Makes a call that makes a thread or process; returns it, stopped at its start.
+    /// Injects a call that creates a thread or process. Returns the child's ID once it has reached its
+    /// initial stop.
     pub(crate) fn clone(&mut self, caller: &Caller, step: &str, call: Call) -> Result<i32, Error> {
         self.child = None;
         self.must(caller, step, call)?;
@@ -172,12 +173,12 @@ impl Injector {
         Ok(child)
     }
 
-    /// Puts the stub into a page of the process that can be written now, and has records in the pages behind it.
+    /// Installs the batch stub in a writable page of the tracee. The following pages hold the records.
     pub(crate) fn place_stub(&mut self, caller: &Caller, page: u64, records_max: usize) -> Result<(), Error> {
         memory::write(caller.tid, page, &STUB).step("writing code")?;
         let executable = (libc::PROT_READ | libc::PROT_EXEC) as u64;
         let call = Call::new(libc::SYS_mprotect, [page, STUB_PAGE_BYTES, executable]);
-        // Some systems allow no code that was written as data: then each call takes a stop.
+        // Some systems forbid making written memory executable. Each call then costs one stop.
         if self.call(caller, call)? == 0 {
             self.stub = Some(Stub {
                 code: page,
@@ -188,12 +189,12 @@ impl Injector {
         Ok(())
     }
 
-    /// The stub's memory is about to go.
+    /// Stops using the batch stub. Must be called before it is unmapped.
     pub(crate) fn forget_stub(&mut self) {
         self.stub = None;
     }
 
-    /// Makes calls in turn; returns what the kernel does.
+    /// Injects calls in order and returns their raw results.
     pub fn run(&mut self, caller: &Caller, calls: &[Call]) -> Result<Vec<i64>, Error> {
         let Some(stub) = self.stub.filter(|_| self.may_trap(caller.tid)) else {
             return calls.iter().map(|call| self.call(caller, *call)).collect();
@@ -219,11 +220,11 @@ impl Injector {
         Ok(results)
     }
 
-    /// Makes a call that may wait, and has it interrupted at once; returns its result, and leaves the thread stopped on its way back to
-    /// its program.
+    /// Injects a call that may block and interrupts it immediately. Returns its result and leaves the thread
+    /// stopped on its return to user mode.
     pub(crate) fn interrupted(&mut self, caller: &Caller, call: Call) -> Result<i64, Error> {
         let tid = caller.tid;
-        // From there on the kernel executes it, whatever comes.
+        // After the entry stop, the kernel executes the call even if an interrupt is pending.
         self.begin(caller, call)?;
         ptrace::resume(tid, Resume::ToCall, 0).step("continuing a thread")?;
         ptrace::interrupt(tid).step("interrupting a thread")?;
@@ -243,7 +244,7 @@ impl Injector {
         Ok(result)
     }
 
-    /// Has a thread stop at the beginning of a call.
+    /// Runs a thread up to the syscall-entry stop of an injected call.
     pub(crate) fn begin(&mut self, caller: &Caller, call: Call) -> Result<(), Error> {
         let registers = caller
             .registers
@@ -255,7 +256,7 @@ impl Injector {
         self.resume_to_trap(caller.tid, Resume::ToCall)
     }
 
-    /// Waits for a stop at the beginning or end of a call.
+    /// Waits for a syscall-entry or syscall-exit stop.
     fn wait_for_call(&mut self, tid: i32) -> Result<(), Error> {
         loop {
             let status = self.wait(tid)?;
@@ -275,7 +276,7 @@ impl Drop for Injector {
     }
 }
 
-/// The kernel's convention for results of system calls.
+/// Converts a raw system call result into a `Result`.
 pub(crate) fn succeeded(result: i64) -> io::Result<u64> {
     match result {
         -4095..=-1 => Err(io::Error::from_raw_os_error(-result as i32)),

@@ -10,58 +10,58 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, Refusal, Step};
 use crate::sys::memory::Span;
 
-/// Part of an address space.
+/// A memory mapping (VMA).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mapping {
-    /// Where.
+    /// Address range of the mapping.
     pub span: Span,
-    /// `PROT_*`.
+    /// Protection bits (`PROT_*`).
     pub protection: u32,
     /// Bits of [`flags`].
     pub flags: u32,
     /// Protection key, 0 for none.
     pub key: u8,
-    /// It has private pages that were written once.
+    /// Whether the mapping has private pages that have been written.
     pub written: bool,
-    /// What is mapped.
+    /// The mapping's backing.
     pub content: Content,
-    /// Pages that nobody may touch (`MADV_GUARD_INSTALL`).
+    /// Guard regions (`MADV_GUARD_INSTALL`).
     pub guards: Vec<Span>,
 }
 
-/// What a mapping shows.
+/// The backing of a mapping.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
-    /// Private memory, perhaps with a name (`PR_SET_VMA_ANON_NAME`).
+    /// Private anonymous memory, optionally named (`PR_SET_VMA_ANON_NAME`).
     Anonymous { name: Option<String> },
     /// A file, by its index in [`crate::Image::files`].
     File { file: u32, offset: u64, shared: bool },
-    /// `[vdso]` and what it reads.
+    /// A kernel-provided mapping: `[vdso]` or its data pages.
     Kernel { name: String },
 }
 
-/// A file that is mapped.
+/// A file that a process has mapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappedFile {
-    /// Its path when it was opened or renamed last, as the capturing process sees it.
+    /// The file's path as of its last open or rename, as seen by the capturing process.
     pub path: Vec<u8>,
-    /// It has no name any more: only its device and inode tell which it is.
+    /// Whether the file is unlinked, so that only device and inode identify it.
     pub deleted: bool,
-    /// Major and minor number of its file system.
+    /// Major and minor device number of the file system.
     pub device: (u32, u32),
-    /// Its inode number there.
+    /// Inode number.
     pub inode: u64,
-    /// Stores go to it, or may later: it has to be open for writing.
+    /// Whether the file must be opened for writing, because a shared mapping is or may become writable.
     pub writable: bool,
-    /// It is memory that its kernel has for it alone (a `memfd`, or memory in common with children), so its pages travel.
+    /// Whether this is a `memfd` or shared anonymous memory, whose contents must be transferred.
     pub memory: bool,
 }
 
 /// Properties of mappings.
 pub mod flags {
-    /// `MAP_GROWSDOWN`
+    /// Mapped with `MAP_GROWSDOWN`.
     pub const GROWS_DOWN: u32 = 1;
-    /// `mlock`
+    /// Locked with `mlock`.
     pub const LOCKED: u32 = 1 << 1;
     /// `MADV_HUGEPAGE`
     pub const HUGE_PAGES: u32 = 1 << 2;
@@ -79,15 +79,16 @@ pub mod flags {
     pub const SEQUENTIAL: u32 = 1 << 8;
     /// `MADV_RANDOM`
     pub const RANDOM: u32 = 1 << 9;
-    /// `MAP_NORESERVE`
+    /// Mapped with `MAP_NORESERVE`.
     pub const NOT_RESERVED: u32 = 1 << 10;
-    /// `MAP_DROPPABLE`: the kernel may empty it at any time, so its pages do not travel.
+    /// Mapped with `MAP_DROPPABLE`. The kernel may discard the pages at any time, so they are not
+    /// transferred.
     pub const DROPPABLE: u32 = 1 << 11;
-    /// `mseal`
+    /// Sealed with `mseal`.
     pub const SEALED: u32 = 1 << 12;
-    /// Writes to it are noted ([`crate::Tracking`]).
+    /// Registered for dirty-page tracking ([`crate::Tracking`]).
     pub const TRACKED: u32 = 1 << 13;
-    /// It may be or has been written, and counts as memory that is in use.
+    /// Counted as committed memory (`VM_ACCOUNT`), because the mapping is or was writable.
     pub const ACCOUNTED: u32 = 1 << 14;
     /// `MLOCK_ONFAULT`
     pub const LOCKED_ON_FAULT: u32 = 1 << 15;
@@ -95,7 +96,7 @@ pub mod flags {
     pub const COPIED: u32 = 1 << 16;
 }
 
-/// `VmFlags` that are kept.
+/// The `VmFlags` that an image records.
 const NAMES: [(&str, u32); 17] = [
     ("gd", flags::GROWS_DOWN),
     ("lo", flags::LOCKED),
@@ -124,7 +125,7 @@ const DERIVED: [&str; 13] = [
 ];
 
 impl Mapping {
-    /// Whether its pages are the process's own: written ones exist nowhere else.
+    /// Returns whether the mapping is private, so that its written pages exist nowhere else.
     pub fn is_private(&self) -> bool {
         !matches!(
             self.content,
@@ -132,13 +133,13 @@ impl Mapping {
         )
     }
 
-    /// Whether it belongs to the kernel's own code in the process.
+    /// Returns whether the mapping is provided by the kernel, like the vDSO.
     pub fn is_kernel(&self) -> bool {
         matches!(self.content, Content::Kernel { .. })
     }
 }
 
-/// The head of a mapping's entry.
+/// The header line of an `smaps` entry.
 struct Head<'a> {
     span: Span,
     permissions: &'a str,
@@ -149,7 +150,7 @@ struct Head<'a> {
 }
 
 fn parse_head(line: &[u8]) -> Option<Head<'_>> {
-    // Five words; the path may have blanks, and need not be text.
+    // Five fields, then a path that may contain spaces and need not be UTF-8.
     let mut rest = line;
     let mut words = [""; 5];
     for word in &mut words {
@@ -197,7 +198,7 @@ fn unescape(path: &[u8]) -> Vec<u8> {
 
 pub(crate) const DELETED: &[u8] = b" (deleted)";
 
-/// What a head says of a mapping.
+/// A mapping's backing according to its header line.
 enum Shown {
     Anonymous(Option<String>),
     Kernel(String),
@@ -247,7 +248,7 @@ fn shown_by(head: &Head<'_>, shared: bool) -> Result<Shown, Refusal> {
     file(bare.starts_with(b"/memfd:") && bare.len() != head.path.len())
 }
 
-/// How memory that was shared without a file shows.
+/// The path that `maps` shows for shared anonymous memory.
 pub(crate) const ZERO: &str = "/dev/zero (deleted)";
 
 fn protection_of(permissions: &str) -> u32 {
@@ -266,16 +267,16 @@ fn protection_of(permissions: &str) -> u32 {
 /// An address space.
 #[derive(Debug, Clone, Default)]
 pub struct Maps {
-    /// Its mappings, ascending, without guards.
+    /// Mappings in ascending order. Their `guards` are not filled in.
     pub mappings: Vec<Mapping>,
-    /// The files that they show.
+    /// The files that back the mappings.
     pub files: Vec<MappedFile>,
 }
 
 /// Reads the address space of a process.
 ///
 /// # Errors
-/// A [`Refusal`] if it has memory that cannot be made anew elsewhere.
+/// A [`Refusal`] if the process has memory that cannot be recreated elsewhere.
 pub fn read(tid: i32) -> Result<Maps, Error> {
     const STEP: &str = "reading mappings";
     let mut lines = BufReader::with_capacity(64 << 10, File::open(format!("/proc/{tid}/smaps")).step(STEP)?);
@@ -289,7 +290,7 @@ pub fn read(tid: i32) -> Result<Maps, Error> {
         let text = line.strip_suffix(b"\n").unwrap_or(&line);
         if let Some(head) = parse_head(text) {
             if head.path == b"[vsyscall]" {
-                // The last one, at the same place everywhere.
+                // Always the last mapping, and at the same address on every machine.
                 return Ok(maps);
             }
             maps.add(&head)?;
@@ -333,7 +334,7 @@ impl Maps {
         Ok(())
     }
 
-    /// The index of a file, each of which is there once.
+    /// Returns the index of `file`, adding it if it is new.
     pub fn file(&mut self, file: MappedFile) -> u32 {
         let is_same = |known: &MappedFile| (known.device, known.inode) == (file.device, file.inode);
         let index = self.files.iter().position(is_same).unwrap_or_else(|| {
@@ -343,7 +344,7 @@ impl Maps {
         index as u32
     }
 
-    /// The flags of the last mapping.
+    /// Applies a `VmFlags` line to the most recently added mapping.
     fn note_flags(&mut self, names: &str) -> Result<(), Refusal> {
         let Some(mapping) = self.mappings.last_mut() else {
             return Ok(());
@@ -376,7 +377,7 @@ impl Maps {
     }
 }
 
-/// Where a process has the kernel's code.
+/// Returns the address range of a process's vDSO.
 pub(crate) fn vdso_of(tid: i32) -> io::Result<Option<Span>> {
     let mut lines = BufReader::new(File::open(format!("/proc/{tid}/maps"))?);
     let mut line = Vec::new();
@@ -440,7 +441,7 @@ mod tests {
         assert!(is_refused("1000-2000 rw-s 0 00:01 5 /SYSV00000000 (deleted)"));
     }
 
-    /// Of a process that stands still, as those do that are captured: the kernel shows a few mappings at a time.
+    /// Uses an idle process, like one being captured, because the kernel lists only a few mappings per read.
     #[test]
     fn mappings_of_a_process_are_read() {
         use std::io::{BufRead, Write};
@@ -449,7 +450,7 @@ mod tests {
             .stdout(std::process::Stdio::piped())
             .spawn()
             .unwrap();
-        // It has begun, and waits for more.
+        // Once `cat` echoes, it has started and is waiting for input.
         child.stdin.as_mut().unwrap().write_all(b"begun\n").unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         output.read_line(&mut String::new()).unwrap();

@@ -1,4 +1,4 @@
-//! The pages that have to travel: those that are in no file.
+//! Reads the pages that a move must transfer, namely those not backed by a file.
 
 use std::fs::File;
 use std::io;
@@ -18,52 +18,54 @@ mod entry {
     pub const FILE: u64 = 1 << 61;
 }
 
-/// Bytes of an entry.
+/// Size of a pagemap entry.
 const ENTRY_BYTES: u64 = 8;
 
-/// Pages of a mapping that exist nowhere else.
+/// An address range to scan for pages to transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub span: Span,
     pub look: Look,
-    /// A page of zeros need not travel.
+    /// Whether all-zero pages can be skipped, because the target's memory starts out zeroed.
     pub zeros_are_new: bool,
 }
 
-/// Which pages are looked for.
+/// Selects the pages that a scan reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Look {
-    /// All of them: memory that may be another process's work, and is in no file.
+    /// Every page. Used for shared memory without a file, which another process may have written.
     All,
-    /// Those that have ever been written.
+    /// Pages that have ever been written.
     Present,
-    /// Those of them whose mapping is still tracked. The target may have no place for the pages of one that has replaced it: a dynamic
-    /// loader maps a library's data over a mapping that reaches beyond the end of the file.
+    /// Written pages whose mapping is still tracked. The target may be unable to store the pages of a
+    /// replacement mapping: the dynamic loader maps a library's data over a mapping that extends past the end
+    /// of the file.
     Tracked,
-    /// Those of them that were written since the last look, which this is afterwards.
+    /// Pages written since the previous scan. The scan write-protects them again.
     Written,
 }
 
-/// Reads the pages of a process that have to travel, in pieces.
+/// Reads the pages to transfer from a process, in chunks.
 ///
-/// A piece is the bytes of some spans, the start and end of each (`u64`), and their count (`u32`); all little-endian.
+/// A chunk holds the contents of several spans, then the start and end of each (`u64`), then their count
+/// (`u32`), all little-endian.
 #[derive(Debug)]
 pub struct Pages {
     tid: i32,
     pagemap: File,
-    /// What is still to be looked through, the next one last.
+    /// Ranges still to be scanned, in reverse order.
     wanted: Vec<Wanted>,
-    /// What has been found and not read yet, the next one last, and whether zeros among it are new.
+    /// Spans found but not yet read, in reverse order, each with its `zeros_are_new` flag.
     found: Vec<(Span, bool)>,
     /// Memfds whose contents are still to be read.
     files: Vec<Reader>,
-    /// The process runs: pages may be gone when they are to be read.
+    /// Whether the process is running, so that pages may be unmapped before they are read.
     is_running: bool,
-    /// What notes the writes that are looked for.
+    /// The userfaultfd that tracks writes for this scan.
     pub(crate) tracker: Option<OwnedFd>,
 }
 
-/// Finds the guards in private memory; none where the kernel knows no guards.
+/// Finds the guard regions in private memory. Returns none if the kernel does not support them.
 pub(crate) fn guards(pagemap: &File, span: Span) -> io::Result<Vec<Span>> {
     let filter = Filter {
         all: pagemap::GUARD,
@@ -75,7 +77,7 @@ pub(crate) fn guards(pagemap: &File, span: Span) -> io::Result<Vec<Span>> {
     }
 }
 
-/// All matching pages of a span.
+/// Returns all pages in `span` that match `filter`.
 pub(crate) fn scan_all(pagemap: &File, span: Span, filter: Filter) -> io::Result<Vec<Span>> {
     let mut found = Vec::new();
     let mut at = span.start;
@@ -85,7 +87,7 @@ pub(crate) fn scan_all(pagemap: &File, span: Span, filter: Filter) -> io::Result
     Ok(found)
 }
 
-/// Adds the pages of private memory that were ever written.
+/// Appends the private pages in `span` that have ever been written to `found`.
 pub(crate) fn find_present(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result<()> {
     let mut at = span.start;
     while at < span.end {
@@ -94,12 +96,12 @@ pub(crate) fn find_present(pagemap: &File, span: Span, found: &mut Vec<Span>) ->
     Ok(())
 }
 
-/// The kernel does not know the call, or a category.
+/// Returns whether the error means that the kernel lacks `PAGEMAP_SCAN` or a page category.
 fn is_unknown(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::EINVAL))
 }
 
-/// What has to travel of an image's mappings, the first one last.
+/// Returns the ranges of an image whose pages must be transferred, in reverse order.
 pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
     let is_memory = |mapping: &Mapping| match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
@@ -119,7 +121,7 @@ pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
 }
 
 impl Pages {
-    /// All pages of a stopped process that are in no file.
+    /// Creates a reader for all pages of a stopped process that are not backed by a file.
     pub fn new(tid: i32, image: &Image) -> io::Result<Self> {
         Self::with(tid, wanted(image), false)
     }
@@ -147,8 +149,8 @@ impl Pages {
             .retain(|wanted| !crate::reuse::contains(mappings, wanted.span));
     }
 
-    /// Makes `piece` the next one, with at most so many bytes of memory, but at least a page; false if there is none. What was in it
-    /// does not matter, but memory that was used lately is the fastest.
+    /// Overwrites `piece` with the next chunk, which holds at most `most_bytes` of memory but at least one
+    /// page. Returns false at the end. Reusing a recently used buffer is fastest.
     pub fn next(&mut self, most_bytes: usize, piece: &mut Vec<u8>) -> io::Result<bool> {
         let room = (most_bytes as u64).max(PAGE_BYTES) / PAGE_BYTES * PAGE_BYTES;
         while let Some(file) = self.files.last_mut() {
@@ -183,7 +185,7 @@ impl Pages {
         }
     }
 
-    /// Looks through the next part of the address space; false at its end.
+    /// Scans the next part of the address space. Returns false at the end.
     fn look(&mut self) -> io::Result<bool> {
         let Some(mut wanted) = self.wanted.pop() else {
             return Ok(false);
@@ -208,7 +210,7 @@ impl Pages {
         Ok(true)
     }
 
-    /// False if nothing of it has to travel.
+    /// Reads the spans into a chunk. Returns false if none of their pages needs to be transferred.
     fn read(&self, taken: &[(Span, bool)], length: usize, bytes: &mut Vec<u8>) -> io::Result<bool> {
         let spans: Vec<Span> = taken.iter().map(|(span, _)| *span).collect();
         bytes.resize(length, 0);
@@ -216,7 +218,7 @@ impl Pages {
             if self.is_running {
                 return self.read_what_is_there(&spans, bytes);
             }
-            // Protection is in the way.
+            // Some pages are not readable by the process itself.
             self.read_forced(&spans, bytes)?;
         }
         let mut kept = Kept::default();
@@ -233,7 +235,7 @@ impl Pages {
         Ok(kept.finish(bytes))
     }
 
-    /// Page by page: what has gone meanwhile need not travel.
+    /// Reads page by page, skipping pages that have been unmapped since the scan.
     fn read_what_is_there(&self, spans: &[Span], bytes: &mut Vec<u8>) -> io::Result<bool> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
         let mut kept = Kept::default();
@@ -251,7 +253,7 @@ impl Pages {
         Ok(kept.finish(bytes))
     }
 
-    /// Reads as a debugger does, whom protection does not keep out.
+    /// Reads through `/proc/PID/mem`, which bypasses page protection.
     fn read_forced(&self, spans: &[Span], bytes: &mut [u8]) -> io::Result<()> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
         let mut at = 0;
@@ -269,12 +271,12 @@ fn is_zero(page: &[u8]) -> bool {
         .all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
-/// Finds the pages of private memory that were written; returns where the search has ended.
+/// Finds written pages of private memory. Returns the address at which the scan stopped.
 fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Result<u64> {
     let (flags, all) = match look {
         Look::All | Look::Present => (0, 0),
         Look::Tracked => (0, pagemap::TRACKED),
-        // The kernel passes over mappings that it cannot protect.
+        // The kernel skips mappings that it cannot write-protect.
         Look::Written => (pagemap::PROTECT, pagemap::WRITTEN),
     };
     let filter = Filter {
@@ -287,7 +289,7 @@ fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Re
         Err(error) if is_unknown(&error) => {}
         result => return result,
     }
-    // A kernel that knows no guards.
+    // Retry for kernels without the guard category.
     let filter = Filter {
         none: pagemap::FILE | pagemap::ZERO,
         ..filter
@@ -298,7 +300,7 @@ fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Re
     }
 }
 
-/// The same page by page, before Linux 6.7.
+/// Finds written private pages from individual pagemap entries, for kernels before Linux 6.7.
 fn scan_entries(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result<u64> {
     const ENTRIES: u64 = 8192;
     let end = span.end.min(span.start + ENTRIES * PAGE_BYTES);
@@ -321,12 +323,12 @@ fn scan_entries(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result
     Ok(end)
 }
 
-/// Bytes of a span's start and end.
+/// Encoded size of a span's start and end.
 const HEAD_BYTES: usize = 16;
-/// Bytes of the count of spans.
+/// Encoded size of the span count.
 const COUNT_BYTES: usize = 4;
 
-/// The pages of a piece, moved together at its start.
+/// Builds a chunk by compacting the retained pages at the start of the buffer.
 #[derive(Default)]
 struct Kept {
     spans: Vec<Span>,
@@ -346,7 +348,7 @@ impl Kept {
         self.length += PAGE_BYTES as usize;
     }
 
-    /// Makes a piece of them; false if there are none.
+    /// Appends the chunk's trailer. Returns false if no page was retained.
     fn finish(self, bytes: &mut Vec<u8>) -> bool {
         if self.spans.is_empty() {
             return false;
@@ -361,7 +363,7 @@ impl Kept {
     }
 }
 
-/// Takes a piece apart: its spans and their bytes. None if it is damaged.
+/// Splits a chunk into its spans and their contents. Returns `None` if it is malformed.
 pub(crate) fn parse(piece: &[u8]) -> Option<(Vec<Span>, &[u8])> {
     let (rest, count) = piece.split_last_chunk::<COUNT_BYTES>()?;
     let heads = (u32::from_le_bytes(*count) as usize).checked_mul(HEAD_BYTES)?;

@@ -1,4 +1,4 @@
-//! What `/proc` tells of a process.
+//! Reads process state from `/proc`.
 
 use std::fs;
 use std::io;
@@ -16,9 +16,9 @@ fn malformed() -> io::Error {
 pub struct Status {
     /// The id of the thread's process.
     pub process: i32,
-    /// Who traces it, 0 for nobody.
+    /// Pid of the tracer, or 0 if the thread is not traced.
     pub tracer: i32,
-    /// It is a zombie, or about to vanish.
+    /// Whether the thread is a zombie or dead.
     pub has_ended: bool,
     /// The thread's id in its innermost pid namespace.
     pub inner_id: u32,
@@ -26,7 +26,7 @@ pub struct Status {
     pub ignored: u64,
     /// Signals with handlers.
     pub caught: u64,
-    /// Count of system-call filters.
+    /// Number of installed seccomp filters.
     pub filters: u32,
     /// It is in `SECCOMP_MODE_STRICT`.
     pub is_strict: bool,
@@ -34,7 +34,7 @@ pub struct Status {
     pub no_new_privileges: bool,
 }
 
-/// Reads it for a thread.
+/// Reads `/proc/TID/status`.
 pub fn status(tid: i32) -> Result<Status, Error> {
     let text = status_text(tid)?;
     let mut status = Status::default();
@@ -74,7 +74,7 @@ pub fn processes() -> impl Iterator<Item = i32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// The threads of a process, the first one first.
+/// Lists the threads of a process, leader first.
 pub fn threads(pid: i32) -> io::Result<Vec<i32>> {
     let mut threads = vec![pid];
     for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -85,7 +85,7 @@ pub fn threads(pid: i32) -> io::Result<Vec<i32>> {
     Ok(threads)
 }
 
-/// A thread's name.
+/// Reads a thread's name (`comm`).
 pub fn name(tid: i32) -> Result<Vec<u8>, Error> {
     let mut name = fs::read(format!("/proc/{tid}/comm")).step("reading a thread's name")?;
     name.pop();
@@ -93,18 +93,18 @@ pub fn name(tid: i32) -> Result<Vec<u8>, Error> {
     Ok(name)
 }
 
-/// The kernel's notes of an address space; `brk` is missing.
+/// Reads the address space layout that the kernel records, except for `brk`.
 pub fn memory(pid: i32) -> Result<Memory, Error> {
     const STEP: &str = "reading the process's status";
     let text = fs::read(format!("/proc/{pid}/stat")).step(STEP)?;
-    // The name, in parentheses, may have anything in it.
+    // The command name, in parentheses, may contain any character.
     let after = text
         .iter()
         .rposition(|&byte| byte == b')')
         .map(|end| &text[end + 1..]);
     let after = after.and_then(|bytes| std::str::from_utf8(bytes).ok());
     let fields: Vec<&str> = after.unwrap_or_default().split_ascii_whitespace().collect();
-    // Numbered as in proc(5), where the state is the third.
+    // Fields are numbered as in proc(5), where the state is field 3.
     let field = |number: usize| {
         let value = fields.get(number - 3).and_then(|field| field.parse::<u64>().ok());
         value.ok_or_else(malformed).step(STEP)
@@ -121,11 +121,11 @@ pub fn memory(pid: i32) -> Result<Memory, Error> {
     })
 }
 
-/// Timers made by `timer_create`, without their times.
+/// Lists a process's POSIX timers, without their intervals and expiry times.
 pub fn timers(pid: i32) -> Result<Vec<Timer>, Error> {
     let path = format!("/proc/{pid}/timers");
     if !Path::new(&path).exists() {
-        // The kernel is built without it.
+        // The kernel was built without this file.
         return Ok(Vec::new());
     }
     let text = fs::read_to_string(path).step("reading timers")?;

@@ -13,21 +13,21 @@ use crate::restore::leave_exec;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume, SIGNAL_INFO_BYTES};
 
-/// What a process executes.
+/// The arguments of an `execve`.
 #[derive(Debug, Clone, Default)]
 pub struct Program {
-    /// Its file.
+    /// Path of the executable.
     pub path: Vec<u8>,
-    /// All arguments, its name included.
+    /// Command-line arguments, including `argv[0]`.
     pub arguments: Vec<Vec<u8>>,
-    /// `NAME=value`
+    /// Environment entries of the form `NAME=value`.
     pub environment: Vec<Vec<u8>>,
 }
 
 /// Space after the arguments for the result of a call.
 const RESULT_BYTES: u64 = 8;
 
-/// How often is looked for the ends of threads.
+/// Polling interval while waiting for threads to exit.
 const LOOK: Duration = Duration::from_micros(100);
 
 /// Has a captured process, whose threads are still stopped, execute a program. Descriptors in `kept` are there afterwards also if they were to be
@@ -68,7 +68,8 @@ pub fn replace(
     quiet(leader.tid, image, &result?)
 }
 
-/// Puts a program's path, arguments and environment into the process; returns their place, its length, and the arguments of `execve`.
+/// Copies a program's path, arguments and environment into the tracee. Returns the address and length of the
+/// new mapping, and the `execve` arguments.
 fn place_arguments(
     injector: &mut Injector,
     leader: &Caller,
@@ -143,7 +144,7 @@ fn rejoin(injector: &mut Injector, callers: &[Caller], image: &Image, kept: &[i3
     Ok(())
 }
 
-/// Executes the program; the other threads end by that.
+/// Injects the `execve`, which terminates the other threads.
 fn execute(
     injector: &mut Injector,
     callers: &[Caller],
@@ -156,7 +157,7 @@ fn execute(
     ptrace::resume(leader.tid, Resume::ToCall, 0).step(STEP)?;
     let mut others: Vec<i32> = callers.iter().skip(1).map(|caller| caller.tid).collect();
     loop {
-        // The kernel waits with `execve` until their tracer knows that they have ended.
+        // `execve` blocks until the tracer has reaped the other threads.
         others.retain(|&tid| match ptrace::look(tid) {
             Ok(Some(status)) if libc::WIFSTOPPED(status) => {
                 let _ = ptrace::resume(tid, Resume::Run, 0);
@@ -184,13 +185,14 @@ fn execute(
     }
 }
 
-/// The new program is not to hear of what the old one waits for: signals that are pending, and its timers. Gives the signals that the image does not have.
+/// Clears the old program's interval timers and pending signals, so that the new program does not see them.
+/// Returns the signals that are not in the image.
 fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signal>, Error> {
     const MASK_BYTES: u64 = 8;
     leave_exec(tid)?;
     let caller = Caller::prepare(tid)?;
     let mut injector = Injector::new(tid)?;
-    // Below the new program's stack: all signals, no time, no timer, and what a signal says.
+    // Scratch space below the stack: a full signal set, zeros for the timeout and timers, and a siginfo.
     let place = caller.registers.below_stack() - 256;
     credentials.restore(&mut injector, &caller, place)?;
     let (zeros, info) = (place + 16, place + 64);
@@ -214,7 +216,7 @@ fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signa
         memory::read(tid, info, &mut signal.0).step("a pending signal")?;
         match known.iter().position(|other| **other == signal) {
             Some(index) => drop(known.swap_remove(index)),
-            // The image has the timers as well.
+            // The timers are in the image and will fire again.
             None if signal.is_of_timer() => {}
             None => news.push(signal),
         }

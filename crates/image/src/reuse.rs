@@ -1,17 +1,18 @@
-//! Which pages of an address space stay where they are when a later one of the same process takes its place.
+//! Decides which pre-copied pages can be reused when a later image of a process replaces an earlier one.
 //!
-//! A program may treat as one mapping (`mremap`) what its kernel has joined. Kernels join neighbours only if their pages were of one mapping from the start, and what has been made apart
-//! stays apart. So of former memory that has come to lie together, only the pages of one run stay; the others are sent again into memory that is made anew.
+//! A program may `mremap` adjacent mappings that its kernel has merged. The kernel merges neighbours only if
+//! their pages came from one mapping; separately populated mappings stay separate. So when several earlier
+//! runs of memory have become contiguous, only one is reused. The others are mapped and sent again.
 
 use std::collections::HashMap;
 
 use crate::maps::{Content, Mapping, flags};
 use crate::sys::memory::Span;
 
-/// Flags that mappings must have in common to be joined, whatever the program says later.
+/// Immutable flags in which mappings must agree to be merged.
 const KIND: u32 = flags::DROPPABLE | flags::GROWS_DOWN;
 
-/// Memory without a file that lies together.
+/// Returns the contiguous runs of anonymous memory, each with its `KIND` flags.
 fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     let mut runs: Vec<(Span, u32)> = Vec::new();
     let anonymous = |mapping: &&Mapping| matches!(mapping.content, Content::Anonymous { .. });
@@ -24,7 +25,8 @@ fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     runs
 }
 
-/// The spans of memory without a file whose pages stay, ascending. Each begins and ends with a mapping of one or the other.
+/// Returns the anonymous ranges whose pages can be reused, in ascending order. Each boundary is a mapping
+/// boundary in `former` or `later`.
 pub(crate) fn kept(former: &[Mapping], later: &[Mapping]) -> Vec<Span> {
     let mut former_by_kind: HashMap<u32, Vec<Span>> = HashMap::new();
     for (span, kind) in runs(former) {
@@ -34,7 +36,7 @@ pub(crate) fn kept(former: &[Mapping], later: &[Mapping]) -> Vec<Span> {
     runs(later).into_iter().filter_map(stays).collect()
 }
 
-/// What a span has in common with others, which are ascending.
+/// Returns the intersections of `span` with the sorted `others`.
 pub(crate) fn common(span: Span, others: &[Span]) -> impl Iterator<Item = Span> {
     let first = others.partition_point(|other| other.end <= span.start);
     let near = others[first..]
@@ -46,7 +48,7 @@ pub(crate) fn common(span: Span, others: &[Span]) -> impl Iterator<Item = Span> 
     })
 }
 
-/// Whether one of the spans, which are ascending, contains all of this.
+/// Returns whether one of the sorted `spans` fully contains `part`.
 pub(crate) fn contains(spans: &[Span], part: Span) -> bool {
     let index = spans.partition_point(|span| span.end <= part.start);
     spans
@@ -54,7 +56,7 @@ pub(crate) fn contains(spans: &[Span], part: Span) -> bool {
         .is_some_and(|span| span.start <= part.start && part.end <= span.end)
 }
 
-/// Cuts a span where others, which are ascending, begin and end.
+/// Splits `span` at the boundaries of the sorted `others`.
 pub(crate) fn cut(span: Span, others: &[Span]) -> Vec<Span> {
     let inside = common(span, others).flat_map(|part| [part.start, part.end]);
     let mut parts = Vec::new();
@@ -91,7 +93,7 @@ mod tests {
 
     #[test]
     fn of_what_has_come_together_one_run_stays() {
-        // Two that were apart are one now; the larger one stays.
+        // Two separate runs have merged; the larger is reused.
         let former = mappings(&[(1, 4), (6, 8), (20, 25), (25, 30)]);
         let later = mappings(&[(1, 8), (21, 24), (26, 33)]);
         assert_eq!(kept(&former, &later), spans(&[(1, 4), (21, 24), (26, 30)]));

@@ -1,10 +1,11 @@
-//! Reading pages while their process runs, so that it stands still only for what it writes in the end.
+//! Pre-copy: reads pages while the process runs, so that it is paused only for the pages it dirtied last.
 //!
-//! The kernel notes which pages are written; each [round](Tracking::round) gives those of the last. In the end the process is stopped and captured, and
-//! [`Tracking::finish`] gives the rest.
+//! The kernel tracks dirty pages, and each [round](Tracking::round) returns those written since the previous
+//! one. Finally the process is stopped and captured, and [`Tracking::finish`] returns the rest.
 //!
-//! A page counts as written when the kernel takes hold of it for a call that fills it, which may do so much later: a `read` from a file system in user
-//! space, for example. So noting begins, or begins anew, only while no call is in the middle of that.
+//! A page counts as dirty when the kernel pins it for a call that fills it, although the data may arrive much
+//! later, as with a `read` from FUSE. Tracking must therefore start or be reset only while no such call is in
+//! progress.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -22,24 +23,24 @@ use crate::sys::memory::Span;
 use crate::sys::pagemap::{self, Filter};
 use crate::sys::{ptrace, userfault};
 
-/// Notes which private pages of a process are written. Dropping it ends that.
+/// Tracks writes to a process's private pages until dropped.
 #[derive(Debug)]
 pub struct Tracking {
     tid: i32,
-    /// Tracking ends with this.
+    /// The userfaultfd. Closing it ends tracking.
     descriptor: OwnedFd,
-    /// Memory whose writes are noted, ascending.
+    /// The tracked ranges, in ascending order.
     tracked: Vec<Span>,
-    /// The address space in which that began.
+    /// The mappings at the time tracking started.
     former: Vec<Mapping>,
     begun: bool,
 }
 
 impl Tracking {
-    /// Begins in a process whose threads are all stopped. Its image may be some milliseconds old.
+    /// Starts tracking a process whose threads are all stopped. `image` may be a few milliseconds old.
     ///
     /// # Errors
-    /// Before Linux 6.7. The process is as it was.
+    /// Fails before Linux 6.7, leaving the process unchanged.
     pub fn begin(leader: ThreadId, image: &Image) -> Result<Self, Error> {
         let tid = leader.outer;
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
@@ -64,8 +65,8 @@ impl Tracking {
         })
     }
 
-    /// The pages that were written since the last round; at first all. The process may run during the first round; during any other, only if
-    /// no call of it fills memory.
+    /// Returns the pages written since the previous round, or all pages in the first. The process may run
+    /// during the first round; during later ones only if none of its system calls is filling memory.
     pub fn round(&mut self) -> io::Result<Pages> {
         let look = match std::mem::replace(&mut self.begun, true) {
             true => Look::Written,
@@ -79,8 +80,8 @@ impl Tracking {
         Pages::with(self.tid, self.tracked.iter().rev().map(wanted).collect(), true)
     }
 
-    /// The pages that are missing, of a process that has been stopped and captured since. The image learns which pages there are: some
-    /// of those that have been sent are gone.
+    /// Returns the remaining pages once the process has been stopped and captured. Also records the populated
+    /// ranges in `image`, because some pre-copied pages may have been released.
     pub fn finish(self, image: &mut Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let private = |mapping: &&Mapping| mapping.is_private() && mapping.flags & flags::DROPPABLE == 0;
@@ -89,7 +90,7 @@ impl Tracking {
             pages::find_present(&pagemap, mapping.span, &mut present)?;
         }
         image.present = Some(present);
-        // What was mapped or moved since is not tracked.
+        // Mappings created or moved since tracking started are not tracked.
         let tracked = image
             .mappings
             .iter()
@@ -100,7 +101,7 @@ impl Tracking {
         for wanted in pages::wanted(image) {
             let is_tracked = wanted.look == Look::Present && tracked.contains(&wanted.span.start);
             let is_file = !wanted.zeros_are_new;
-            // The first one is last.
+            // The list is in reverse order.
             for span in reuse::cut(wanted.span, &kept).into_iter().rev() {
                 let stays = is_tracked && (is_file || reuse::contains(&kept, span));
                 rest.push(Wanted {
@@ -116,13 +117,13 @@ impl Tracking {
     }
 }
 
-/// Has the kernel note from now on what is written.
+/// Write-protects the tracked ranges, so that the kernel records later writes.
 fn protect(tid: i32, tracked: &[Span]) -> io::Result<()> {
     let pagemap = File::open(format!("/proc/{tid}/pagemap"))?;
     let filter = Filter {
         flags: pagemap::PROTECT,
         all: pagemap::WRITTEN,
-        // Without this the kernel would mark all of what has never been touched.
+        // Without this, the kernel would install markers for all untouched pages too.
         any: pagemap::PRESENT | pagemap::SWAPPED,
         none: 0,
     };

@@ -1,11 +1,12 @@
-//! Calls in which threads wait.
+//! Preserves blocked system calls across a capture.
 //!
-//! The kernel makes most of them again by itself when a thread goes on, from its registers alone. Some end with `EINTR` for any stop;
-//! those [`settled`] makes again. And a wait for a time (result -516) it continues from notes of its own, which nobody can read: what is
-//! left of it is found out here, and [`crate::restore`] has the new kernel take the same notes.
+//! The kernel restarts most calls from the registers alone. Some fail with `EINTR` on any stop; [`settled`]
+//! restarts those. Timed waits (result -516) resume from a restart block that user space cannot read. This
+//! module computes their remaining time, and [`crate::restore`] recreates the restart block in the new
+//! kernel.
 //!
-//! Once a wait has been continued, its call's number is gone as well. So each capture leaves a record of it below the thread's stack, where
-//! nobody looks before the wait is over.
+//! Once a wait has been resumed through `restart_syscall`, its original call number is lost too. Each capture
+//! therefore leaves a record below the thread's stack, which is unused until the wait ends.
 
 use std::collections::HashMap;
 use std::fs;
@@ -17,25 +18,26 @@ use crate::arch::{self, Registers};
 use crate::image::Wait;
 use crate::sys::memory;
 
-/// The result by which the kernel continues a call from its own notes (`-ERESTART_RESTARTBLOCK`).
+/// The result that makes the kernel resume a call from its restart block (`-ERESTART_RESTARTBLOCK`).
 pub(crate) const CONTINUED: i64 = -516;
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
-/// How long each thread of a process sleeps, as far as the kernel tells.
+/// Scheduler samples for estimating how long each thread of a process has been asleep.
 #[derive(Debug, Default)]
 pub struct Sleepers {
     before: HashMap<i32, Activity>,
 }
 
-/// What the scheduler says of a thread.
+/// Scheduler statistics of a thread.
 #[derive(Debug, Clone, Copy)]
 struct Activity {
-    /// When it has run last, in milliseconds of the scheduler's clock.
+    /// When the thread last ran, in milliseconds of the scheduler clock.
     last_run_ms: f64,
-    /// How often it has begun to wait.
+    /// Number of voluntary context switches.
     waits: u64,
-    /// Where it has run last. Each processor has a clock of its own, which leaves out what interrupts and the hypervisor take.
+    /// The CPU on which the thread last ran. Each CPU has its own scheduler clock, which excludes interrupt
+    /// and steal time.
     processor: u32,
 }
 
@@ -57,8 +59,8 @@ impl Activity {
 }
 
 impl Sleepers {
-    /// Looks at a process that still runs. Whoever stops it afterwards gives this to [`crate::capture()`], so that waits do not take
-    /// longer than they should.
+    /// Samples a process before it is stopped. Pass the result to [`crate::capture()`], so that timed waits
+    /// are not prolonged.
     pub fn sample(pid: i32) -> Self {
         let threads = crate::procfs::threads(pid).unwrap_or_default();
         let sampled = threads
@@ -69,13 +71,13 @@ impl Sleepers {
         }
     }
 
-    /// How long a thread had slept when it was stopped. Nothing has happened to it since.
+    /// Returns how long a thread had been asleep when it was stopped. It must not have run since.
     pub(crate) fn slept_ns(&self, tid: i32) -> u64 {
         let (Some(before), Some(now)) = (self.before.get(&tid), Activity::of(tid)) else {
             return 0;
         };
-        // The stop is a wait itself. With another one it has slept for something else before, and how long, nobody knows. Then the wait begins anew: it may take longer than
-        // asked for, never shorter.
+        // The stop itself counts as one switch. More mean that the thread began another sleep at an unknown
+        // time. Its timeout then starts over, so it may expire late but never early.
         match now.waits <= before.waits + 1 && now.processor == before.processor {
             true => ((now.last_run_ms - before.last_run_ms).max(0.0) * 1e6) as u64,
             false => 0,
@@ -83,8 +85,8 @@ impl Sleepers {
     }
 }
 
-/// The registers with which a stopped thread goes on as if it had not been stopped. `interrupted`: a signal waits for which it has a
-/// handler, so `EINTR` is what its program expects.
+/// Returns the registers with which a thread resumes as if it had not been stopped. `interrupted` means that
+/// a signal with a handler is pending, so the program expects `EINTR`.
 pub(crate) fn settled(registers: &Registers, interrupted: bool) -> Registers {
     match registers.system_call() {
         Some(call)
@@ -96,10 +98,10 @@ pub(crate) fn settled(registers: &Registers, interrupted: bool) -> Registers {
     }
 }
 
-/// What a record of a wait begins with.
+/// Magic number at the start of a wait record.
 const MARK: [u64; 2] = [0x6166_6965_6c64_2077, 0xd3c1_9a55_7e0b_42f8];
 
-/// Mark, call, deadline, and where the program waits.
+/// A wait record: magic number, system call number, deadline and instruction pointer.
 type Record = [u64; 5];
 
 fn record_place(registers: &Registers) -> u64 {
@@ -116,7 +118,7 @@ fn recorded(tid: i32, registers: &Registers) -> Option<Wait> {
     })
 }
 
-/// Leaves a record for the next capture, here or wherever the process is then.
+/// Writes a wait record below the thread's stack for the next capture, on any machine.
 fn record(tid: i32, registers: &Registers, wait: &Wait) {
     let record: Record = [
         MARK[0],
@@ -125,11 +127,11 @@ fn record(tid: i32, registers: &Registers, wait: &Wait) {
         wait.deadline_ns,
         registers.rip,
     ];
-    // Where there is no room the next capture has to guess.
+    // If the stack is full, the next capture has to guess.
     let _ = memory::write(tid, record_place(registers), record.as_bytes());
 }
 
-/// The call that a program makes where it is, by its code.
+/// Guesses a thread's system call number from the code before its instruction pointer.
 fn call_by_code(tid: i32, registers: &Registers) -> Option<i64> {
     const BYTES: u64 = 48;
     let mut code = [0; BYTES as usize];
@@ -158,7 +160,7 @@ fn remaining_ns(tid: i32, call: i64, arguments: &[u64; 6], slept_ns: u64) -> Opt
     Some(duration?.saturating_sub(slept_ns))
 }
 
-/// Finds out in which wait a stopped thread is that the kernel would continue.
+/// Describes the timed wait that the kernel would resume for a stopped thread, if any.
 pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u64) -> Option<Wait> {
     if registers.result() != CONTINUED {
         return None;
@@ -184,7 +186,7 @@ pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u6
     Some(wait)
 }
 
-/// Arguments for a wait that is begun anew, and what they need in memory.
+/// Returns the arguments that reissue a wait with its remaining time, and the `timespec` to store at `place`.
 pub(crate) fn arguments_for(
     wait: &Wait,
     registers: &Registers,
@@ -198,7 +200,7 @@ pub(crate) fn arguments_for(
         libc::SYS_nanosleep => arguments[0] = place,
         libc::SYS_clock_nanosleep => arguments[2] = place,
         libc::SYS_futex if arguments[1] & COMMAND == libc::FUTEX_WAIT as u64 => arguments[3] = place,
-        // It waits a little longer rather than too short.
+        // Round up, so that the wait never ends early.
         libc::SYS_poll => arguments[2] = left.div_ceil(1_000_000).min(i32::MAX as u64),
         _ => {}
     }

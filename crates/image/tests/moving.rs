@@ -1,4 +1,4 @@
-//! Real programs are moved between two worlds of this machine, and write what they would have written anyway.
+//! Moves real programs between pid namespaces on this machine and checks that their output is unchanged.
 
 mod support;
 
@@ -39,7 +39,8 @@ fn threads_keep_what_they_have() {
     let program = directory.build("threads.c");
     let running = Running::start(&directory, &mut Command::new(program));
     running.await_line("ready");
-    // A wait that was continued once the kernel knows by less than before: it is still to end when it was to end at first.
+    // After `restart_syscall` the original call number is lost, but a second move must preserve the
+    // deadlines.
     let deadlines = |image: &Image| -> Vec<_> { image.threads.iter().map(|thread| thread.wait).collect() };
     let (mut first, mut second) = (Vec::new(), Vec::new());
     let moved = running.relocate_as(&directory, |image| first = deadlines(image));
@@ -99,19 +100,19 @@ fn a_process_leaves_its_home_and_comes_back() {
     running.await_line("ready");
     let moved = running.depart(&directory);
     running.come_home(moved, &directory);
-    // Its parent, which is this test, has seen nothing but its end.
+    // This test, as the parent, has observed only the final exit.
     assert_eq!(running.finish(), THREADS);
 }
 
 #[test]
 fn a_program_that_writes_all_the_time_is_moved_while_it_runs() {
     let directory = Directory::new("writing");
-    // The end-to-end tests have it, too; their long run gives it new seeds.
+    // Shared with the end-to-end tests, whose long run uses new seeds.
     let program = directory.build("../../../../tests/e2e/programs/rewriting.c");
     let running = Running::start(&directory, Command::new(program).arg("1"));
     running.await_line("ready");
     let moved = running.relocate_ahead(&directory, 3, |_| {});
-    // It goes on with its memory as with its own.
+    // Let the program keep working on the restored memory.
     std::thread::sleep(Duration::from_millis(200));
     moved.signal("-USR1");
     assert_eq!(moved.finish(), "ready\nall is as it was written\n");
@@ -137,7 +138,7 @@ fn a_kernel_of_another_build_has_other_code() {
     let program = directory.build("plain.c");
     let running = Running::start(&directory, &mut Command::new(program));
     running.await_line("ready");
-    // Its last byte belongs to no function.
+    // The last byte of the vDSO is not part of any function.
     let differ = |image: &mut Image| *image.vdso.last_mut().unwrap() ^= 1;
     let moved = running
         .relocate_as(&directory, differ)

@@ -1,4 +1,4 @@
-//! What depends on the processor's architecture.
+//! Architecture-specific code.
 
 mod x86_64;
 

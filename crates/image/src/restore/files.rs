@@ -1,4 +1,4 @@
-//! Memory that several mappings may show, and that has no file: it is made anew as a `memfd`.
+//! Recreates shared memory without a backing file as a `memfd`.
 
 use crate::arch::Call;
 use crate::error::Error;
@@ -6,11 +6,11 @@ use crate::image::PAGE_BYTES;
 use crate::maps::{Content, MappedFile, Mapping};
 use crate::restore::Restore;
 
-/// Bytes of a `memfd`'s name, with its end.
+/// Maximum size of a `memfd` name, including the NUL.
 const NAME_BYTES_MAX: usize = 249;
 
 impl Restore {
-    /// Makes what the caller has not opened.
+    /// Creates a `memfd` for each shared memory object that the caller has not opened.
     pub(super) fn open_memory(&mut self) -> Result<(), Error> {
         for index in 0..self.files.len() {
             if self.files[index] >= 0 {
@@ -47,7 +47,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Up to where a file is mapped.
+    /// Returns the highest mapped offset of a file.
     fn mapped_end(&self, index: usize) -> u64 {
         let end_of = |mapping: &Mapping| match mapping.content {
             Content::File { file, offset, .. } if file as usize == index => offset + mapping.span.length(),
@@ -56,7 +56,7 @@ impl Restore {
         self.image.mappings.iter().map(end_of).max().unwrap_or_default()
     }
 
-    /// Shared memory may have grown since it was made.
+    /// Extends shared memory objects to their mapped size, which may have grown since they were created.
     pub(super) fn extend_memory(&mut self) -> Result<(), Error> {
         let memory = self
             .image
@@ -65,7 +65,7 @@ impl Restore {
             .enumerate()
             .filter(|(_, file)| file.memory);
         let extend = |(index, _): (usize, &MappedFile)| {
-            // The last page is made if it is missing; nothing is ever cut off.
+            // Allocating the last page extends the file but never truncates it.
             let start = self.mapped_end(index).saturating_sub(PAGE_BYTES);
             let file = self.files[index] as u64;
             Call::new(libc::SYS_fallocate, [file, 0, start, PAGE_BYTES])
@@ -74,7 +74,7 @@ impl Restore {
         self.injector.run(&self.caller, &calls).map(drop)
     }
 
-    /// Closes the descriptors that were there for mappings alone.
+    /// Closes the descriptors that were opened only to create mappings.
     pub(super) fn close_files(&mut self) -> Result<(), Error> {
         let calls: Vec<Call> = self
             .files

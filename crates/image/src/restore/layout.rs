@@ -1,4 +1,4 @@
-//! Emptying a skeleton's address space, and putting the kernel's code where the image has it.
+//! Clears the address space of the process being restored and moves its vDSO to the image's address.
 
 use crate::arch::Call;
 use crate::error::{Error, Refusal, Step};
@@ -8,16 +8,16 @@ use crate::maps::{self, Content, Mapping};
 use crate::restore::SCRATCH_BYTES;
 use crate::sys::memory::{self, Span};
 
-/// Calls of one list.
+/// Maximum number of injected calls per batch.
 const RECORDS: usize = 1024;
 const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 
-/// Memory in the skeleton that is not the image's.
+/// The mappings of the process being restored that do not come from the image.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
-    /// The stub, its records, and what calls read and write.
+    /// Scratch memory for the batch stub, its records and the buffers of injected calls.
     pub(super) scratch: Span,
-    /// This kernel's code.
+    /// Location of this kernel's vDSO.
     pub(super) vdso: Span,
     /// The source's vDSO with its data pages, and the address of its code, if it has to be copied.
     pub(super) foreign: Option<(Span, u64)>,
@@ -29,7 +29,7 @@ impl Layout {
     }
 }
 
-/// The kernel's mappings, by name and place.
+/// Returns the name and range of each kernel-provided mapping.
 fn kernel_parts(mappings: &[Mapping]) -> Vec<(&str, Span)> {
     let mut parts = Vec::new();
     for mapping in mappings {
@@ -40,9 +40,9 @@ fn kernel_parts(mappings: &[Mapping]) -> Vec<(&str, Span)> {
     parts
 }
 
-/// Finds room that is free in both address spaces.
+/// Finds a range that is unmapped in both address spaces.
 fn find_room(length: u64, spaces: [&[Mapping]; 2]) -> Span {
-    // Above where programs without ASLR begin, and far below where the kernel maps.
+    // Start above non-PIE executables and far below the kernel's mmap area.
     let mut room = Span {
         start: 0x2_0000_0000,
         end: 0x2_0000_0000 + length,
@@ -75,7 +75,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     let is_known = !needs_origin_page && is_kernel_code(caller.tid, image, (&ours, from), (&wanted, to))?;
 
     let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
-    // A page between them stays free.
+    // Leave one unmapped page between the vDSO and the scratch memory.
     let room = find_room(
         from.length() + PAGE_BYTES + scratch_bytes,
         [&present, &image.mappings],
@@ -145,12 +145,12 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     })
 }
 
-/// Parts of the kernel's code and where they are.
+/// The kernel-provided mappings and the range that covers them all.
 type Parts<'a> = (&'a [(&'a str, Span)], Span);
 
 const VDSO: &str = "[vdso]";
 
-/// Whether the image has the code that this kernel has, and the same around it.
+/// Returns whether the image has the same vDSO as this kernel, with the same layout of data pages.
 fn is_kernel_code(tid: i32, image: &Image, here: Parts<'_>, there: Parts<'_>) -> Result<bool, Error> {
     let shape = |(parts, whole): Parts<'_>| -> Vec<(String, u64, u64)> {
         let part =

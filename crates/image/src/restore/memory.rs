@@ -1,4 +1,4 @@
-//! Mappings and what is said of them.
+//! Restores mappings and their attributes.
 
 use afield_abi::state::memory as rows;
 
@@ -14,14 +14,14 @@ use crate::sys::memory::Span;
 const MAP_DROPPABLE: i32 = 8;
 /// `MADV_GUARD_INSTALL`, since Linux 6.13.
 const GUARD_INSTALL: u64 = 102;
-/// `PR_SET_VMA` and `PR_SET_VMA_ANON_NAME`
+/// `PR_SET_VMA`, used with `PR_SET_VMA_ANON_NAME`.
 const SET_VMA: u64 = 0x5356_4d41;
 /// `MLOCK_ONFAULT`
 const LOCK_ON_FAULT: u64 = 1;
-/// Bytes of a mapping's name, with its end.
+/// Maximum size of a mapping's name, including the NUL.
 const NAME_BYTES_MAX: usize = 80;
 
-/// Advice that a mapping's flags stand for.
+/// The `madvise` advice that restores each mapping flag.
 const ADVICE: [(u32, i32); 8] = [
     (flags::HUGE_PAGES, libc::MADV_HUGEPAGE),
     (flags::NO_HUGE_PAGES, libc::MADV_NOHUGEPAGE),
@@ -33,19 +33,20 @@ const ADVICE: [(u32, i32); 8] = [
     (flags::RANDOM, libc::MADV_RANDOM),
 ];
 
-/// Whether a mapping is writable while pages arrive, although its program may not write it.
+/// Returns whether a non-writable mapping is temporarily made writable while its pages are filled.
 fn opens_for_pages(image: &Image, mapping: &Mapping) -> bool {
     let opens_without_pages = match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
-        // `mprotect` has split it from writable memory. If its neighbours got their pages as separate mappings, the kernel
-        // would never join them again, and `mremap` of the whole would fail with `EFAULT`.
+        // `mprotect` split this mapping from writable memory. If its neighbours were filled as separate
+        // mappings, the kernel would never merge them again, and `mremap` of the whole range would fail with
+        // `EFAULT`.
         Content::Anonymous { .. } => mapping.flags & flags::ACCOUNTED != 0,
         _ => false,
     };
     mapping.protection & libc::PROT_WRITE as u32 == 0 && (mapping.written || opens_without_pages)
 }
 
-/// A mapping's protection while it gets its pages.
+/// Returns the protection that a mapping has while its pages are filled.
 pub(super) fn first_protection(image: &Image, mapping: &Mapping) -> u32 {
     match opens_for_pages(image, mapping) {
         true => (libc::PROT_READ | libc::PROT_WRITE) as u32,
@@ -54,12 +55,13 @@ pub(super) fn first_protection(image: &Image, mapping: &Mapping) -> u32 {
 }
 
 impl Restore {
-    /// Makes part of a mapping.
+    /// Builds the `mmap` call that creates `part` of a mapping.
     pub(super) fn mapping_call(&self, mapping: &Mapping, part: Span) -> Call {
         let mut kind = libc::MAP_FIXED_NOREPLACE;
         let protection = first_protection(&self.image, mapping);
         if opens_for_pages(&self.image, mapping) && mapping.flags & flags::ACCOUNTED == 0 {
-            // Most of it may be room that is never used. The kernel joins mappings only where this is the same, and `mremap` wants them joined.
+            // The range may be a mostly unused reservation. The kernel merges only mappings that agree in
+            // this flag, and `mremap` needs them merged.
             kind |= libc::MAP_NORESERVE;
         }
         let (file, offset) = match mapping.content {
@@ -104,7 +106,7 @@ impl Restore {
         )
     }
 
-    /// Makes the image's mappings.
+    /// Creates the image's mappings.
     pub(super) fn map(&mut self) -> Result<(), Error> {
         let mappings = self.image.mappings.iter().enumerate();
         let parts = mappings.filter(|(_, mapping)| !mapping.is_kernel());
@@ -113,7 +115,7 @@ impl Restore {
         self.advise()
     }
 
-    /// Makes parts of the image's mappings, each by its mapping's index.
+    /// Creates parts of the image's mappings, each given as a mapping index and a range.
     pub(super) fn map_parts(&mut self, parts: &[(usize, Span)]) -> Result<(), Error> {
         let call = |&(index, part): &(usize, Span)| self.mapping_call(&self.image.mappings[index], part);
         let calls: Vec<Call> = parts.iter().map(call).collect();
@@ -122,7 +124,7 @@ impl Restore {
             let mapping = &self.image.mappings[index];
             let mut made = succeeded(result);
             if made.is_err() && mapping.flags & flags::DROPPABLE != 0 {
-                // An older kernel: what may be dropped may also stay.
+                // Older kernels lack `MAP_DROPPABLE`; private memory is a valid substitute.
                 call.arguments[3] = call.arguments[3] & !(MAP_DROPPABLE as u64) | libc::MAP_PRIVATE as u64;
                 made = succeeded(self.injector.call(&self.caller, call)?);
             }
@@ -167,7 +169,7 @@ impl Restore {
             .map(|guard| Call::new(libc::SYS_madvise, [guard.start, guard.length(), GUARD_INSTALL]))
             .collect();
         let results = self.injector.run(&self.caller, &guards)?;
-        // An older kernel has no guards: memory without access does the same, and costs a mapping.
+        // Older kernels lack guard regions. `PROT_NONE` has the same effect but costs a mapping.
         let failed = guards.iter().zip(results).filter(|(_, result)| *result < 0);
         let protect: Vec<Call> = failed
             .map(|(guard, _)| Call::new(libc::SYS_mprotect, [guard.arguments[0], guard.arguments[1], 0]))
@@ -187,7 +189,7 @@ impl Restore {
             };
             let place = self.layout.data() + names.len() as u64;
             if names.len() + NAME_BYTES_MAX > super::SCRATCH_BYTES as usize {
-                // They are for people who read `/proc/PID/maps`.
+                // Names are only informational (`/proc/PID/maps`), so drop the rest.
                 break;
             }
             names.extend(name.bytes().take(NAME_BYTES_MAX - 1).chain([0]));
@@ -239,7 +241,7 @@ impl Restore {
         }
     }
 
-    /// What can only be done when pages are there.
+    /// Applies final protections, protection keys and memory locks, once the pages are filled.
     pub(super) fn settle_mappings(&mut self) -> Result<(), Error> {
         self.back_copies()?;
         let protect: Vec<Call> = self

@@ -1,8 +1,9 @@
-//! Making a process of an image.
+//! Restores a process from an image.
 //!
-//! A *skeleton* is a process that has just executed a program and has not begun to run it. All that it has is unmapped but the kernel's own
-//! code, which is moved to where the image has it; then it gets the image's mappings ([`Restore::begin`]), their pages
-//! ([`Filler::fill`], from any thread), and last all that belongs to the process and its threads ([`Restore::finish`]).
+//! Restoring starts from a *skeleton*, a process stopped right after `execve`. Everything in it is unmapped
+//! except the vDSO, which is moved to its address in the image. It then receives the image's mappings
+//! ([`Restore::begin`]), their pages ([`Filler::fill`], from any thread), and finally the process and thread
+//! state ([`Restore::finish`]).
 
 mod bindings;
 mod clocks;
@@ -35,7 +36,7 @@ pub use skeleton::SKELETON;
 mod layout;
 mod skeleton;
 
-/// A process that is being made.
+/// A process that is being restored.
 #[derive(Debug)]
 pub struct Restore {
     leader: ThreadId,
@@ -45,17 +46,18 @@ pub struct Restore {
     image: Image,
     /// Descriptors of mapped files.
     files: Vec<i32>,
-    /// Those of them that stay open.
+    /// Descriptors of mapped files that stay open after the restore.
     kept_files: Vec<i32>,
     may_unshare_time: bool,
 }
 
 impl Restore {
-    /// Gives a skeleton the image's address space. It is traced by the calling thread and stopped at its exec event, and each of the
-    /// image's files is open in it, under the number in `files` (-1 for [memory](crate::MappedFile::memory) that is to be made anew).
+    /// Recreates the image's address space in a process that the calling thread has stopped at its exec
+    /// event. `files` gives that process's descriptor for each of the image's files, or -1 for
+    /// [memory](crate::MappedFile::memory) that must be recreated.
     ///
     /// # Errors
-    /// After any of them the skeleton is of no use any more.
+    /// After an error the process is unusable.
     pub fn begin(leader: ThreadId, image: Image, files: &[i32]) -> Result<Self, Error> {
         if files.len() != image.files.len() {
             return Err(Error::Malformed("count of descriptors"));
@@ -85,21 +87,24 @@ impl Restore {
         Ok(restore)
     }
 
-    /// Has the skeleton make a system call; a negative result is a negated errno. Memory for arguments is at [`Restore::scratch`].
+    /// Injects a system call into the process being restored. A negative result is a negated errno.
+    /// [`Restore::scratch`] provides memory for arguments.
     ///
     /// # Errors
-    /// If the skeleton has ended.
+    /// Fails if the process has exited.
     pub fn call(&mut self, number: u64, arguments: [u64; 6]) -> Result<i64, Error> {
         let number = number as i64;
         self.injector.call(&self.caller, Call { number, arguments })
     }
 
-    /// A descriptor of a mapped file stays open: to close it would drop the process's record locks on the file.
+    /// Leaves a mapped file's descriptor open, because closing it would release the process's record locks on
+    /// the file.
     pub fn keep_file(&mut self, number: i32) {
         self.kept_files.push(number);
     }
 
-    /// Address of [`SCRATCH_BYTES`] in the skeleton that the caller may write and name in arguments.
+    /// Returns the address of [`SCRATCH_BYTES`] of memory in the process, for the arguments of injected
+    /// calls.
     pub fn scratch(&self) -> u64 {
         self.layout.data()
     }
@@ -109,7 +114,7 @@ impl Restore {
         &mut self.image
     }
 
-    /// What writes pages into the process.
+    /// Returns a handle that writes pages into the process.
     pub fn filler(&self) -> Filler {
         Filler {
             tid: self.leader.outer,
@@ -121,14 +126,14 @@ impl Restore {
     }
 }
 
-/// Bytes of [`Restore::scratch`].
+/// Size of the memory at [`Restore::scratch`].
 pub const SCRATCH_BYTES: u64 = 64 << 10;
 
-/// Lets a process leave the `execve` in which it is stopped, but not begin to run its program.
+/// Completes the `execve` in which a process is stopped, and stops it again before its first instruction.
 pub(crate) fn leave_exec(tid: i32) -> Result<(), Error> {
     ptrace::set_blocked(tid, crate::injector::ALL_BUT_TRAP).step("blocking signals")?;
     loop {
-        // Any other stop cancels the request.
+        // Any other stop cancels the interrupt, so retry.
         ptrace::interrupt(tid).step("interrupting the new process")?;
         ptrace::resume(tid, Resume::Run, 0).step("continuing the new process")?;
         let status = ptrace::wait(tid).step("waiting for the new process")?;
@@ -141,18 +146,18 @@ pub(crate) fn leave_exec(tid: i32) -> Result<(), Error> {
     }
 }
 
-/// Writes pages into a process that is being made.
+/// Writes pages into a process that is being restored.
 #[derive(Debug, Clone, Copy)]
 pub struct Filler {
     tid: i32,
 }
 
 impl Filler {
-    /// Writes what is within some spans, which are ascending, of a piece that was read while the process still ran: those that it had in the end
-    /// ([`Image::present`]).
+    /// Writes the parts of a pre-copied chunk that lie in `within`, the sorted ranges that were still
+    /// populated at the final stop ([`Image::present`]).
     ///
     /// # Errors
-    /// As [`Filler::fill`].
+    /// Same as [`Filler::fill`].
     pub fn fill_within(&self, piece: &[u8], within: &[Span]) -> io::Result<()> {
         let (spans, mut bytes) = pages::parse(piece).ok_or(io::ErrorKind::InvalidData)?;
         for span in spans {
@@ -166,10 +171,10 @@ impl Filler {
         Ok(())
     }
 
-    /// Writes a piece that [`crate::Pages`] has read.
+    /// Writes a chunk produced by [`crate::Pages`].
     ///
     /// # Errors
-    /// If it is damaged, or names memory that the image does not have.
+    /// Fails if the chunk is malformed or refers to memory that is not in the image.
     pub fn fill(&self, piece: &[u8]) -> io::Result<()> {
         if let Some(written) = crate::memory_file::fill(self.tid, piece) {
             return written;
@@ -188,7 +193,7 @@ impl Filler {
         if process_memory::write_spans(self.tid, spans, bytes).unwrap_or_default() == bytes.len() {
             return Ok(());
         }
-        // The program itself may not write some of them: here it is done as debuggers do.
+        // Some pages are write-protected; `/proc/PID/mem` bypasses that.
         let memory = File::options()
             .write(true)
             .open(format!("/proc/{}/mem", self.tid))?;

@@ -1,4 +1,4 @@
-//! What belongs to the process as a whole.
+//! Restores process-wide state.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -21,13 +21,14 @@ struct MemoryMap {
 
 /// `PR_TIMER_CREATE_RESTORE_IDS`, since Linux 6.16.
 const TIMER_IDS: u64 = 77;
-/// Most timers that are made and deleted to get one with a certain id, where the kernel takes no wishes.
+/// Maximum number of timers created and deleted to reach a given ID, on kernels that cannot assign one on
+/// request.
 const TIMERS_PASSED_MAX: i32 = 10_000;
 
 const US_PER_SECOND: u64 = 1_000_000;
 
 impl Restore {
-    /// The kernel's notes of the address space, and which program it is.
+    /// Restores the kernel's record of the address space layout and the executable (`PR_SET_MM_MAP`).
     pub(super) fn describe_memory(&mut self) -> Result<(), Error> {
         const STEP: &str = "describing memory";
         let Memory {
@@ -67,17 +68,17 @@ impl Restore {
         if self.injector.call(&self.caller, call)? == 0 {
             return Ok(());
         }
-        // Which program it is an ordinary user may not say everywhere.
+        // Unprivileged users cannot always set the executable, so retry without it.
         map.executable = -1;
         self.write(place, map.as_bytes(), STEP)?;
         self.injector.must(&self.caller, STEP, call).map(drop)
     }
 
-    /// Signal handlers, and other properties that a program sets itself.
+    /// Restores signal dispositions, `membarrier` registrations, the personality and the dumpable flag.
     pub(super) fn set_properties(&mut self) -> Result<(), Error> {
         let present = procfs::status(self.leader.outer)?;
         let mut dispositions = self.image.dispositions.clone();
-        // What whoever started the skeleton ignores, and the image does not.
+        // Reset signals that the new process inherited as ignored but that the image does not ignore.
         let missing = |signal: &u8| {
             !dispositions
                 .iter()
@@ -126,11 +127,12 @@ impl Restore {
         Ok(())
     }
 
-    /// Timers; the threads that some of them wake have to be there.
+    /// Restores interval and POSIX timers. Threads must already exist, since timers can target them.
     pub(super) fn set_timers(&mut self) -> Result<(), Error> {
         let place = self.layout.data();
         for (which, &(interval, left)) in self.image.interval_timers.iter().enumerate() {
-            // The kernel starts a repeated one again only when its signal is taken: one whose signal is pending has nothing left.
+            // The kernel rearms a periodic timer only when its signal is dequeued, so it shows no time left
+            // while the signal is pending.
             let left = if left == 0 { interval } else { left };
             if left == 0 {
                 continue;

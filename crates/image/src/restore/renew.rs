@@ -1,4 +1,4 @@
-//! A later image of the same process takes the place of one whose pages have been sent ahead.
+//! Updates a pre-copied process to a later image of the same process.
 
 use std::fs::File;
 
@@ -16,19 +16,20 @@ use crate::sys::memory::Span;
 /// `MADV_GUARD_REMOVE`
 const GUARD_REMOVE: u64 = 103;
 
-/// What becomes of a part of the address space.
+/// The change that an address range needs to match the later image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
-    /// Nothing is there any more.
+    /// The range is no longer mapped.
     Unmap,
-    /// Something else is there: the new mapping's index, and whether anything has to go first.
+    /// The range belongs to a new mapping with this index. If `replaces` is set, the old one must be unmapped
+    /// first.
     Map { mapping: usize, replaces: bool },
-    /// It is the same, but for its protection.
+    /// Only the protection has changed.
     Protect { protection: u32 },
 }
 
 impl Restore {
-    /// The descriptor of a file that the last image has had as well.
+    /// Returns the descriptor of `file` if it was already opened for the previous image.
     pub fn descriptor_of(&self, file: &MappedFile) -> Option<i32> {
         let is_it = |known: &MappedFile| {
             (known.device, known.inode, &known.path) == (file.device, file.inode, &file.path)
@@ -38,11 +39,12 @@ impl Restore {
         self.files.get(index).copied()
     }
 
-    /// Gives the process the address space of a later image, for which [`crate::Tracking::finish`] has said what is there. Pages that it still has
-    /// stay. `files` is as for [`Restore::begin`], with descriptors from [`Restore::descriptor_of`] where there are any.
+    /// Updates the address space to a later image that [`crate::Tracking::finish`] has annotated, preserving
+    /// the pages that are still valid. `files` is as for [`Restore::begin`], reusing descriptors from
+    /// [`Restore::descriptor_of`] where available.
     ///
     /// # Errors
-    /// After any of them the process is of no use any more.
+    /// After an error the process is unusable.
     pub fn renew(&mut self, image: Image, files: &[i32]) -> Result<(), Error> {
         if files.len() != image.files.len() {
             return Err(Error::Malformed("count of descriptors"));
@@ -84,7 +86,7 @@ impl Restore {
         self.drop_absent()
     }
 
-    /// Guards are installed anew with the image's.
+    /// Removes the previous image's guard regions. The new image's are installed later.
     fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
         let guards = former.mappings.iter().flat_map(|mapping| &mapping.guards);
         let calls: Vec<Call> = guards
@@ -93,7 +95,7 @@ impl Restore {
         self.injector.run(&self.caller, &calls).map(drop)
     }
 
-    /// How the address space differs from the former image's, in ascending order.
+    /// Returns the differences from the previous image's address space, in ascending order.
     fn changes(&self, former: &Image) -> Vec<(Span, Change)> {
         let ends = |mappings: &[Mapping]| -> Vec<u64> {
             let ours = mappings.iter().filter(|mapping| !mapping.is_kernel());
@@ -153,7 +155,7 @@ impl Restore {
         changes
     }
 
-    /// Pages that were sent and that the program has given back since are empty again.
+    /// Discards pre-copied pages that the program has since released.
     fn drop_absent(&mut self) -> Result<(), Error> {
         const STEP: &str = "scanning pages";
         let Some(present) = self.image.present.take() else {
@@ -180,7 +182,8 @@ impl Restore {
     }
 }
 
-/// Whether the kernel's code is where it was: that of another program is not.
+/// Returns whether two images have the same vDSO at the same address, which is not the case after an
+/// `execve`.
 fn has_same_kernel(one: &Image, other: &Image) -> bool {
     let parts = |image: &Image| -> Vec<(Span, Content)> {
         let parts = image.mappings.iter().filter(|mapping| mapping.is_kernel());
@@ -191,7 +194,7 @@ fn has_same_kernel(one: &Image, other: &Image) -> bool {
     parts(one) == parts(other) && one.vdso == other.vdso && one.origin.cpu == other.origin.cpu
 }
 
-/// Whether two mappings show the same wherever both are.
+/// Returns whether two mappings have the same backing where they overlap.
 fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) -> bool {
     match (&old.content, &new.content) {
         (Content::Anonymous { .. }, Content::Anonymous { .. }) => {
@@ -218,7 +221,7 @@ fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) 
     }
 }
 
-/// What is in some spans and not in others; all ascending.
+/// Returns `spans` minus `others`. All lists are in ascending order.
 fn without(spans: &[Span], others: &[Span]) -> Vec<Span> {
     let mut rest = Vec::new();
     let mut others = others.iter().peekable();

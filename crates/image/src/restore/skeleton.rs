@@ -1,6 +1,7 @@
-//! The program that skeletons execute.
+//! The placeholder program that a process executes before an image is restored into it.
 
-/// A static ELF program of one page for x86-64, which ends at once. Nobody runs it: what counts is a process that has executed something small.
+/// A one-page static x86-64 ELF program that exits immediately. It never runs; executing it only gives a
+/// process a minimal address space.
 pub const SKELETON: &[u8] = &program();
 
 const ADDRESS: u64 = 0x10_0000;
@@ -27,7 +28,7 @@ const fn program() -> [u8; BYTES] {
         52,
         &[HEADER_BYTES as u8, 0, SEGMENT_BYTES as u8, 0, 1],
     );
-    // Loaded as a whole, to be read and executed.
+    // One readable and executable segment that covers the whole file.
     put(&mut program, HEADER_BYTES, &[1, 0, 0, 0, 5]);
     put(&mut program, HEADER_BYTES + 16, &ADDRESS.to_le_bytes());
     put(&mut program, HEADER_BYTES + 24, &ADDRESS.to_le_bytes());

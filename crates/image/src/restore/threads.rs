@@ -1,4 +1,4 @@
-//! Threads, and what belongs to each.
+//! Restores threads and per-thread state.
 
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
@@ -35,18 +35,18 @@ const THREAD_FLAGS: i32 = libc::CLONE_VM
     | libc::CLONE_THREAD
     | libc::CLONE_SYSVSEM;
 
-/// Flags of a signal stack that a program chooses.
+/// The `sigaltstack` flags that a program can set (`SS_AUTODISARM`).
 const STACK_FLAGS: i32 = 1 << 31;
 
-/// Bytes of a thread's name, with its end.
+/// Size of a thread name, including the NUL.
 const NAME_BYTES: u64 = 16;
 
 impl Restore {
-    /// Makes the rest: what belongs to the process, its threads, and their registers. All threads stay stopped, and run on as the image's
-    /// when they are continued without a signal.
+    /// Completes the restore with process-wide state, threads and registers. All threads stay stopped;
+    /// resuming them without a signal continues the captured program.
     ///
     /// # Errors
-    /// After any of them the process is of no use any more.
+    /// After an error the process is unusable.
     pub fn finish(mut self) -> Result<Vec<ThreadId>, Error> {
         self.restore_clocks()?;
         self.settle_mappings()?;
@@ -74,14 +74,14 @@ impl Restore {
         for (index, thread) in threads.iter().enumerate() {
             self.queue(thread, &callers[index], index == 0)?;
         }
-        // Waits last: what a thread did afterwards would have the kernel forget them.
+        // Restore timed waits last, because later calls could overwrite the kernel's restart state.
         let mut registers: Vec<Registers> = threads.iter().map(|thread| thread.registers).collect();
         for ((thread, caller), registers) in threads.iter().zip(&callers).zip(&mut registers).skip(1) {
             *registers = self.begin_wait(thread, caller)?;
         }
         if let (Some(thread), Some(registers)) = (threads.first(), registers.first_mut()) {
             let leader = self.caller;
-            // Its time is taken now, as its memory for calls is about to go.
+            // The leader starts its wait now, before the scratch memory is unmapped.
             *registers = self.leave_scratch(thread, &leader)?;
         }
         for ((thread, caller), registers) in threads.iter().zip(&callers).zip(&registers) {
@@ -101,7 +101,7 @@ impl Restore {
         Ok(ids.collect())
     }
 
-    /// Makes one of the other threads, with the id that it has had.
+    /// Creates a non-leader thread, with its original ID if possible.
     fn make_thread(&mut self, index: usize) -> Result<Caller, Error> {
         let Thread { id, clear_tid, .. } = self.image.threads[index];
         let step = format!("creating thread {id}");
@@ -123,7 +123,7 @@ impl Restore {
         self.write(id_place, &id.to_ne_bytes(), &step)?;
         let call = Call::new(libc::SYS_clone3, [place, size_of::<CloneArguments>() as u64]);
         match self.injector.clone(&self.caller, &step, call) {
-            // It may not choose one, somebody else has it, or the kernel has none that are so high.
+            // Choosing an ID is not permitted, or the ID is taken or above `pid_max`.
             Err(Error::Kernel { source, .. })
                 if matches!(
                     source.raw_os_error(),
@@ -136,12 +136,12 @@ impl Restore {
         }
     }
 
-    /// Makes a thread with the id that the kernel chooses, and corrects the one that the C library has noted. It has that where the kernel is to
-    /// clear it at the thread's end.
+    /// Creates a thread with a kernel-chosen ID and patches the C library's copy of the ID, which is at the
+    /// `clear_child_tid` address.
     fn make_renamed_thread(&mut self, index: usize, arguments: CloneArguments) -> Result<Caller, Error> {
         let Thread { id, clear_tid, .. } = self.image.threads[index];
         let mut noted = [0; 4];
-        // Whoever makes threads without the C library has noted their ids elsewhere.
+        // Runtimes that bypass the C library store thread IDs elsewhere.
         if clear_tid == 0
             || memory::read(self.leader.outer, clear_tid, &mut noted).is_err()
             || u32::from_ne_bytes(noted) != id
@@ -187,7 +187,7 @@ impl Restore {
         injector.must(&self.caller, "PR_SET_DUMPABLE", dumpable).map(drop)
     }
 
-    /// Gives a thread what it has told its kernel.
+    /// Restores a thread's name, robust futex list, signal stack, rseq area and `clear_child_tid` address.
     fn equip(&mut self, thread: &Thread, caller: &Caller) -> Result<(), Error> {
         let place = self.layout.data();
         let (stack, flags, size) = thread.alternate_stack;
@@ -218,14 +218,14 @@ impl Restore {
             succeeded(result).step(&format!("call {} of thread {}", call.number, thread.id))?;
         }
         if caller.tid == self.leader.outer {
-            // It returns the thread's id.
+            // This call cannot fail; it returns the thread ID.
             self.injector
                 .call(caller, Call::new(libc::SYS_set_tid_address, [thread.clear_tid]))?;
         }
         Ok(())
     }
 
-    /// Queues the signals that wait for a thread, and with the first thread those of the process.
+    /// Queues a thread's pending signals and, for the leader, those of the process.
     fn queue(&mut self, thread: &Thread, caller: &Caller, is_leader: bool) -> Result<(), Error> {
         let process = u64::from(self.leader.inner);
         let own = thread.pending.iter().filter(|signal| !signal.is_fault());
@@ -251,7 +251,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Has the kernel take notes of a wait that it is to continue; returns the registers for that.
+    /// Recreates the kernel's restart state for a thread's timed wait, and returns the registers to resume
+    /// with.
     fn begin_wait(&mut self, thread: &Thread, caller: &Caller) -> Result<Registers, Error> {
         let Some(wait) = &thread.wait else {
             return Ok(thread.registers);
@@ -274,7 +275,7 @@ impl Restore {
         };
         Ok(match result {
             CONTINUED => thread.registers,
-            // It is over, or was never one that is continued.
+            // The wait has finished, or does not use `restart_syscall`.
             result => thread.registers.after_call(result),
         })
     }
@@ -305,7 +306,7 @@ impl Restore {
         Ok(result)
     }
 
-    /// Unmaps what was there for calls, by the first thread, and has it begin its wait.
+    /// Restores the leader's timed wait, then has the leader unmap the scratch memory.
     fn leave_scratch(&mut self, thread: &Thread, leader: &Caller) -> Result<Registers, Error> {
         let registers = self.begin_wait(thread, leader)?;
         self.injector.forget_stub();

@@ -1,4 +1,4 @@
-//! What the processor can do.
+//! CPU feature detection.
 
 use std::arch::x86_64::{__cpuid_count, _xgetbv};
 
@@ -6,7 +6,7 @@ use afield_abi::arch::native::cpu::CpuidWord;
 
 /// Reads a word of `CPUID`; 0 if the processor has no such leaf.
 pub fn word((leaf, subleaf, register): CpuidWord) -> u32 {
-    // Rust before 1.93 calls these unsafe.
+    // These intrinsics are unsafe before Rust 1.93.
     #[allow(unused_unsafe)]
     // SAFETY: every x86-64 processor has the instruction.
     let (highest, answer) = unsafe {
@@ -21,11 +21,11 @@ pub fn word((leaf, subleaf, register): CpuidWord) -> u32 {
     [answer.eax, answer.ebx, answer.ecx, answer.edx][register]
 }
 
-/// The parts of the extended state that the kernel has enabled (`XCR0`).
+/// Returns the extended state components that the kernel has enabled (`XCR0`).
 pub fn enabled_state() -> u64 {
     #[target_feature(enable = "xsave")]
     fn read() -> u64 {
-        // SAFETY: the caller has seen that the kernel has enabled the instruction.
+        // SAFETY: the caller has checked that the kernel has enabled the instruction.
         unsafe { _xgetbv(0) }
     }
     const OSXSAVE: u32 = 1 << 27;

@@ -1,26 +1,26 @@
-//! Memory of another process.
+//! Reads and writes another process's memory.
 
 use std::io;
 
-/// Most pieces that one call takes (`UIO_MAXIOV`).
+/// Maximum number of iovecs per call (`UIO_MAXIOV`).
 pub const PIECES_MAX: usize = 1024;
 
-/// Part of another process's memory.
+/// An address range in another process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Span {
-    /// First address.
+    /// Start address.
     pub start: u64,
-    /// First address behind it.
+    /// End address (exclusive).
     pub end: u64,
 }
 
 impl Span {
-    /// Count of bytes.
+    /// Returns the length in bytes.
     pub fn length(&self) -> u64 {
         self.end.saturating_sub(self.start)
     }
 
-    /// Whether they have an address in common.
+    /// Returns whether the two ranges overlap.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.start < other.end && other.start < self.end
     }
@@ -34,27 +34,27 @@ fn remote(spans: &[Span]) -> Vec<libc::iovec> {
     spans.iter().take(PIECES_MAX).map(piece).collect()
 }
 
-/// Reads spans, one after the other, into `target`, which has room for all. Returns the count of bytes up to the first that
-/// cannot be read.
+/// Reads `spans` consecutively into `target`, which must be large enough. Returns the number of bytes before
+/// the first unreadable one.
 ///
 /// # Errors
-/// `EFAULT` if not even the first byte can be read.
+/// `EFAULT` if the first byte is unreadable.
 pub fn read_spans(tid: i32, spans: &[Span], target: &mut [u8]) -> io::Result<usize> {
     let remote = remote(spans);
     let local = libc::iovec {
         iov_base: target.as_mut_ptr().cast(),
         iov_len: target.len(),
     };
-    // SAFETY: `local` describes memory that is ours for writing; the kernel checks the remote side.
+    // SAFETY: `local` describes memory that we may write; the kernel checks the remote side.
     let count =
         unsafe { libc::process_vm_readv(tid, &local, 1, remote.as_ptr(), remote.len() as libc::c_ulong, 0) };
     super::check(count as libc::c_long).map(|count| count as usize)
 }
 
-/// Writes `source` to spans, one after the other. Returns the count of bytes up to the first that cannot be written.
+/// Writes `source` to `spans` consecutively. Returns the number of bytes before the first unwritable one.
 ///
 /// # Errors
-/// `EFAULT` if not even the first byte can be written.
+/// `EFAULT` if the first byte is unwritable.
 pub fn write_spans(tid: i32, spans: &[Span], source: &[u8]) -> io::Result<usize> {
     let remote = remote(spans);
     let local = libc::iovec {
@@ -67,7 +67,7 @@ pub fn write_spans(tid: i32, spans: &[Span], source: &[u8]) -> io::Result<usize>
     super::check(count as libc::c_long).map(|count| count as usize)
 }
 
-/// Reads all of `target`.
+/// Fills `target` from another process's memory at `address`.
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be read.
@@ -82,7 +82,7 @@ pub fn read(tid: i32, address: u64, target: &mut [u8]) -> io::Result<()> {
     }
 }
 
-/// Writes all of `source`.
+/// Writes all of `source` to another process's memory at `address`.
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be written.

@@ -1,4 +1,4 @@
-//! The crate's dealings with the kernel and the processor that no library wraps: everything unsafe is here.
+//! Kernel and CPU interfaces that no library wraps. All of the crate's unsafe code is here.
 
 pub mod machine;
 pub mod memory;
@@ -9,7 +9,7 @@ pub mod userfault;
 
 use std::io;
 
-/// Turns the kernel's convention (-1 and errno, through the C library) into a result.
+/// Converts a libc return value (-1 and errno on failure) into a `Result`.
 pub(crate) fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     match result {
         -1 => Err(io::Error::last_os_error()),

@@ -1,4 +1,4 @@
-//! What the kernel knows of another process's pages (`PAGEMAP_SCAN`, Linux 6.7).
+//! Queries the state of another process's pages (`PAGEMAP_SCAN`, Linux 6.7).
 
 use std::fs::File;
 use std::io;
@@ -6,36 +6,36 @@ use std::os::fd::AsRawFd;
 
 use super::memory::Span;
 
-/// Writes to the page's mapping are noted (`PAGE_IS_WPALLOWED`).
+/// The page's mapping is registered for write tracking (`PAGE_IS_WPALLOWED`).
 pub const TRACKED: u64 = 1;
 /// The page has been written since it was last protected.
 pub const WRITTEN: u64 = 1 << 1;
-/// It is a file's, or shared memory's.
+/// The page is backed by a file or shared memory.
 pub const FILE: u64 = 1 << 2;
-/// It is in memory.
+/// The page is resident.
 pub const PRESENT: u64 = 1 << 3;
-/// It is in swap space (or has another kind of marker).
+/// The page is swapped out, or has another kind of PTE marker.
 pub const SWAPPED: u64 = 1 << 4;
-/// It is the kernel's page of zeros.
+/// The page is the shared zero page.
 pub const ZERO: u64 = 1 << 5;
-/// It is a guard (`MADV_GUARD_INSTALL`); known since Linux 6.15.
+/// The page is in a guard region (`MADV_GUARD_INSTALL`). Reported since Linux 6.15.
 pub const GUARD: u64 = 1 << 8;
 
-/// Matching pages are protected, so that writes to them are noted from now on.
+/// Scan flag: write-protect the matching pages, so that later writes are tracked.
 pub const PROTECT: u64 = 1;
-/// Fails where writes cannot be noted.
+/// Scan flag: fail on mappings that are not registered for write tracking.
 pub const CHECK_TRACKED: u64 = 2;
 
-/// Which pages are looked for.
+/// Selects the pages that a scan reports.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Filter {
-    /// [`PROTECT`], [`CHECK_TRACKED`].
+    /// Scan flags: [`PROTECT`], [`CHECK_TRACKED`].
     pub flags: u64,
-    /// They have all of these,
+    /// Page categories that must all be set.
     pub all: u64,
-    /// at least one of these (0: any page),
+    /// Page categories of which at least one must be set; 0 matches any page.
     pub any: u64,
-    /// and none of these.
+    /// Page categories that must not be set.
     pub none: u64,
 }
 
@@ -65,17 +65,18 @@ struct Region {
     categories: u64,
 }
 
-/// Regions of one call.
+/// Maximum number of regions returned per ioctl.
 const REGIONS: usize = 1024;
 
 /// `_IOWR('f', 16, struct pm_scan_arg)`.
 const SCAN: libc::c_ulong =
     3 << 30 | (size_of::<Arguments>() as libc::c_ulong) << 16 | (b'f' as libc::c_ulong) << 8 | 16;
 
-/// Adds the matching pages of a span to `found`, from its start on; returns where the scan has ended.
+/// Scans `span` from its start and appends matching pages to `found`. Returns the address at which the scan
+/// stopped.
 ///
 /// # Errors
-/// `ENOTTY` before Linux 6.7, `EINVAL` for a category that this kernel does not know, `EPERM` if writes cannot be noted.
+/// `ENOTTY` before Linux 6.7, `EINVAL` for an unsupported category, `EPERM` if writes cannot be tracked.
 pub fn scan(pagemap: &File, span: Span, filter: Filter, found: &mut Vec<Span>) -> io::Result<u64> {
     let mut regions = [Region::default(); REGIONS];
     let mut arguments = Arguments {
@@ -92,7 +93,7 @@ pub fn scan(pagemap: &File, span: Span, filter: Filter, found: &mut Vec<Span>) -
         any_mask: filter.any,
         return_mask: filter.all | filter.any,
     };
-    // SAFETY: the structure and the regions, whose count it has, outlive the call.
+    // SAFETY: the structure and the region array, whose length it states, outlive the call.
     let count = unsafe { libc::ioctl(pagemap.as_raw_fd(), SCAN, &raw mut arguments) };
     let count = super::check(count.into())? as usize;
     for region in regions.iter().take(count) {

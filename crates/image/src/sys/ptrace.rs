@@ -1,4 +1,4 @@
-//! ptrace(2) requests for threads that the calling thread traces, and that are stopped unless said otherwise.
+//! ptrace(2) requests for the calling thread's tracees, which must be stopped unless noted otherwise.
 
 use std::io;
 
@@ -6,16 +6,16 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::arch::Registers;
 
-/// `PTRACE_EVENT_STOP`, which the C library's header does not name.
+/// `PTRACE_EVENT_STOP`, which the C library's header does not define.
 pub const EVENT_STOP: i32 = 128;
 
-/// Bytes of the kernel's `siginfo_t`.
+/// Size of the kernel's `siginfo_t`.
 pub const SIGNAL_INFO_BYTES: usize = 128;
 
-/// Most bytes of `NT_X86_XSTATE` that are read: the largest known state (with AMX) has some 11,000.
+/// Buffer size for `NT_X86_XSTATE`. The largest known state (with AMX) is about 11,000 bytes.
 const XSTATE_BYTES_MAX: usize = 32 << 10;
 
-// Requests and types that the C library's header does not name.
+// Requests and types that the C library's header does not define.
 const GET_SIGNAL_MASK: libc::c_uint = 0x420a;
 const SET_SIGNAL_MASK: libc::c_uint = 0x420b;
 const GET_RSEQ_CONFIGURATION: libc::c_uint = 0x420f;
@@ -33,11 +33,11 @@ fn request(request: libc::c_uint, tid: i32, address: usize, data: usize) -> io::
 /// How a stopped thread continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resume {
-    /// Until something happens.
+    /// Run until the next signal or event (`PTRACE_CONT`).
     Run,
-    /// For one instruction.
+    /// Execute one instruction (`PTRACE_SINGLESTEP`).
     Step,
-    /// Until it enters or leaves a system call.
+    /// Run until the next system call entry or exit (`PTRACE_SYSCALL`).
     ToCall,
     /// Not at all: the thread stays in its group-stop until `SIGCONT`.
     Listen,
@@ -53,7 +53,7 @@ pub fn interrupt(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
 }
 
-/// Ends tracing; the thread runs on, with `signal` if that is not 0.
+/// Detaches from a thread and resumes it, delivering `signal` if it is not 0.
 pub fn detach(tid: i32, signal: i32) -> io::Result<()> {
     request(libc::PTRACE_DETACH, tid, 0, signal as usize).map(drop)
 }
@@ -74,14 +74,14 @@ pub fn resume(tid: i32, how: Resume, signal: i32) -> io::Result<()> {
     request(how, tid, 0, signal as usize).map(drop)
 }
 
-/// The message of the event for which the thread has stopped.
+/// Returns the message of the ptrace event at which a thread stopped.
 pub fn event_message(tid: i32) -> io::Result<u64> {
     let mut message: libc::c_ulong = 0;
     request(libc::PTRACE_GETEVENTMSG, tid, 0, &raw mut message as usize)?;
     Ok(message)
 }
 
-/// General registers.
+/// Reads a thread's general-purpose registers.
 pub fn registers(tid: i32) -> io::Result<Registers> {
     let mut registers = Registers::default();
     request(
@@ -93,7 +93,7 @@ pub fn registers(tid: i32) -> io::Result<Registers> {
     Ok(registers)
 }
 
-/// Changes them.
+/// Sets a thread's general-purpose registers.
 pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     request(
         libc::PTRACE_SETREGS,
@@ -104,7 +104,7 @@ pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     .map(drop)
 }
 
-/// Floating-point, vector and other extended registers, as XSAVE lays them out.
+/// Reads a thread's floating-point, vector and other extended registers in XSAVE format.
 pub fn extended_state(tid: i32) -> io::Result<Vec<u8>> {
     let mut state = vec![0; XSTATE_BYTES_MAX];
     let length = transfer_state(libc::PTRACE_GETREGSET, tid, &mut state)?;
@@ -112,7 +112,8 @@ pub fn extended_state(tid: i32) -> io::Result<Vec<u8>> {
     Ok(state)
 }
 
-/// Changes them. The length has to be what [`extended_state`] gives on this machine.
+/// Sets a thread's extended registers. `state` must have the length that [`extended_state`] returns on this
+/// machine.
 pub fn set_extended_state(tid: i32, state: &mut [u8]) -> io::Result<()> {
     transfer_state(libc::PTRACE_SETREGSET, tid, state).map(drop)
 }
@@ -143,19 +144,19 @@ pub fn signal_code(tid: i32) -> io::Result<i32> {
     Ok(info[2])
 }
 
-/// The blocked signals; bit `n - 1` for signal `n`.
+/// Reads a thread's signal mask, with bit `n - 1` for signal `n`.
 pub fn blocked(tid: i32) -> io::Result<u64> {
     let mut set = 0u64;
     request(GET_SIGNAL_MASK, tid, size_of::<u64>(), &raw mut set as usize)?;
     Ok(set)
 }
 
-/// Changes them.
+/// Sets a thread's signal mask.
 pub fn set_blocked(tid: i32, set: u64) -> io::Result<()> {
     request(SET_SIGNAL_MASK, tid, size_of::<u64>(), &raw const set as usize).map(drop)
 }
 
-/// Pending signals from a position on: the thread's own, or those of its process.
+/// Reads up to 16 pending signals of a thread or its process, starting at queue position `from`.
 pub fn pending(tid: i32, of_process: bool, from: u64) -> io::Result<Vec<[u8; SIGNAL_INFO_BYTES]>> {
     /// `struct ptrace_peeksiginfo_args`.
     #[repr(C)]
@@ -187,23 +188,23 @@ pub fn pending(tid: i32, of_process: bool, from: u64) -> io::Result<Vec<[u8; SIG
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct SequenceArea {
-    /// Where the thread has registered its area, or 0.
+    /// Address of the thread's rseq area, or 0 if none is registered.
     pub address: u64,
-    /// Its bytes.
+    /// Size of the rseq area in bytes.
     pub size: u32,
-    /// What stands before an abort handler.
+    /// The signature that must precede an abort handler.
     pub signature: u32,
     flags: u32,
     padding: u32,
 }
 
-/// Where a thread has registered restartable sequences (rseq), if it has.
+/// Returns a thread's restartable sequences (rseq) registration, if any.
 pub fn sequence_area(tid: i32) -> io::Result<Option<SequenceArea>> {
     let mut area = SequenceArea::default();
     let size = size_of::<SequenceArea>();
     match request(GET_RSEQ_CONFIGURATION, tid, size, &raw mut area as usize) {
         Ok(_) => Ok(Some(area).filter(|area| area.address != 0)),
-        // The kernel is built without it.
+        // The kernel was built without rseq.
         Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(None),
         Err(error) => Err(error),
     }
@@ -229,7 +230,7 @@ pub fn robust_list(tid: i32) -> io::Result<(u64, u64)> {
     Ok((head, length as u64))
 }
 
-/// Waits until a thread of the calling thread's stops or ends; returns its wait status.
+/// Waits for a tracee of the calling thread to stop or exit, and returns its wait status.
 pub fn wait(tid: i32) -> io::Result<i32> {
     loop {
         if let Some(status) = wait_with(tid, 0)? {
@@ -238,7 +239,7 @@ pub fn wait(tid: i32) -> io::Result<i32> {
     }
 }
 
-/// Looks whether it has.
+/// Returns a tracee's wait status if it has stopped or exited, without blocking.
 pub fn look(tid: i32) -> io::Result<Option<i32>> {
     wait_with(tid, libc::WNOHANG)
 }

@@ -1,15 +1,16 @@
-//! Having the kernel note which pages a process writes (userfaultfd(2), `UFFD_FEATURE_WP_ASYNC`, Linux 6.7).
+//! Dirty-page tracking with userfaultfd(2) (`UFFD_FEATURE_WP_ASYNC`, Linux 6.7).
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
 use super::memory::Span;
 
-/// Flags for userfaultfd(2) with which an ordinary user may call it.
+/// userfaultfd(2) flags, including `UFFD_USER_MODE_ONLY`, which permits unprivileged use.
 pub const FLAGS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | 1) as u64;
 
 const API: u64 = 0xaa;
-/// Faults are told apart, pages that are not there yet are noted as well, and nobody has to answer.
+/// The features `PAGEFAULT_FLAG_WP`, `WP_UNPOPULATED` and `WP_ASYNC`: write protection covers unpopulated
+/// pages and needs no fault handler.
 const FEATURES: u64 = 1 | 1 << 13 | 1 << 15;
 const WRITES: u64 = 2;
 
@@ -17,12 +18,12 @@ const fn request(number: libc::c_ulong, bytes: usize) -> libc::c_ulong {
     3 << 30 | (bytes as libc::c_ulong) << 16 | (API as libc::c_ulong) << 8 | number
 }
 
-/// Takes another process's descriptor.
+/// Duplicates a descriptor of another process.
 ///
 /// # References
 /// pidfd_getfd(2)
 pub fn take_descriptor(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: takes no pointers; the descriptor that it returns is nobody else's.
+    // SAFETY: takes no pointers; the returned descriptor has no other owner.
     let process = unsafe {
         let process = super::check(libc::syscall(libc::SYS_pidfd_open, pid, 0))?;
         OwnedFd::from_raw_fd(process as RawFd)
@@ -39,22 +40,22 @@ pub fn take_descriptor(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
     }
 }
 
-/// Prepares a descriptor that the process itself has made.
+/// Performs the `UFFDIO_API` handshake on a userfaultfd that the tracked process created.
 ///
 /// # Errors
-/// `EINVAL` if the kernel cannot note writes by itself.
+/// `EINVAL` if the kernel lacks asynchronous write protection.
 pub fn begin(descriptor: &OwnedFd) -> io::Result<()> {
-    // Version, features, and what the kernel answers.
+    // `struct uffdio_api`: version, features, supported ioctls (output).
     let mut arguments = [API, FEATURES, 0];
     let number = request(0x3f, size_of_val(&arguments));
-    // SAFETY: the kernel reads and writes as many bytes as the request's number says.
+    // SAFETY: the kernel accesses as many bytes as the ioctl number encodes.
     super::check(unsafe { libc::ioctl(descriptor.as_raw_fd(), number, arguments.as_mut_ptr()) }.into())
         .map(drop)
 }
 
-/// Has writes to a mapping noted from now on.
+/// Registers an address range for write tracking.
 pub fn register(descriptor: &OwnedFd, span: Span) -> io::Result<()> {
-    // Start, length, mode, and what the kernel answers.
+    // `struct uffdio_register`: start, length, mode, supported ioctls (output).
     let mut arguments = [span.start, span.length(), WRITES, 0];
     let number = request(0, size_of_val(&arguments));
     // SAFETY: as above.

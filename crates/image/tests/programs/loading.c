@@ -1,4 +1,5 @@
-// Does in two steps what a dynamic loader does: it reserves room with a mapping that is longer than its file, and maps memory over the end.
+// Mimics a dynamic loader in two steps: reserves a range with a mapping longer than its file, then maps
+// memory over the end.
 #include <fcntl.h>
 #include <signal.h>
 #include <stdio.h>

@@ -1,4 +1,4 @@
-// One thread: memory, a file mapping, vector registers, and what the kernel keeps of a process.
+// Single-threaded test of memory, a file mapping, vector registers and per-process kernel state.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <signal.h>
@@ -34,7 +34,7 @@ int main(int count, char **arguments) {
         state ^= state << 13, state ^= state >> 7, state ^= state << 17;
         sum += memory[i] = state;
     }
-    // The program's own file, changed in private; shared memory, mapped twice; memory that cannot be read.
+    // A privately modified file mapping, shared memory mapped twice, and unreadable memory.
     int own = open("/proc/self/exe", O_RDONLY);
     char *file = mmap(0, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE, own, 0);
     strcpy(file + 100, "changed");
@@ -48,7 +48,7 @@ int main(int count, char **arguments) {
     char *hidden = mmap(0, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     strcpy(hidden, "hidden");
     mprotect(hidden, 8192, PROT_NONE);
-    // An untouched page splits a mapping for the time of the move. Afterwards `mremap` needs it in one piece.
+    // An untouched page splits a mapping during the move. Afterwards `mremap` needs it merged again.
     char *split = mmap(0, 3 * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     split[0] = split[2 * 4096] = 1;
     mprotect(split + 4096, 4096, PROT_READ);
@@ -61,7 +61,7 @@ int main(int count, char **arguments) {
     struct sigaction timed = {.sa_sigaction = on_timer, .sa_flags = SA_SIGINFO | SA_RESTART};
     sigaction(SIGRTMIN, &timed, 0);
     signal(SIGPIPE, SIG_IGN);
-    // One signal waits across the move.
+    // One signal stays pending across the move.
     sigset_t set;
     sigemptyset(&set);
     sigaddset(&set, SIGUSR2);

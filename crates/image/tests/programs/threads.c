@@ -1,4 +1,4 @@
-// Threads that compute, wait and sleep; each checks that nothing of its own is lost.
+// Threads that compute, block and sleep. Each checks that its own state survives a move.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <poll.h>
@@ -26,7 +26,7 @@ static const char *judge(double took, double wanted) {
     return took < wanted ? "too short" : "well";
 }
 
-// Vector registers, without a system call, until it is told to stop.
+// Uses vector registers, without system calls, until `stop` is set.
 static void *compute(void *argument) {
     own = 111;
     double values[4] = {1, 2, 3, 4}, step[4] = {0.5, 0.25, 0.125, 0.0625};
@@ -105,7 +105,7 @@ int main(void) {
     sigqueue(getpid(), SIGUSR2, (union sigval){5});
     pthread_join(threads[4], &result);
     printf("signal: %s\n", (char *)result);
-    // The C library compares the kernel's id of this thread with the one that it has noted.
+    // An error-checking mutex compares its owner with the C library's cached thread ID.
     printf("unlock: %s\n", strerror(pthread_mutex_unlock(&checked)));
     pthread_t late;
     pthread_create(&late, 0, wait_for_condition, 0);

@@ -1,4 +1,4 @@
-//! Moves a process of this machine into a pid namespace of its own, as a node does with a guest.
+//! Moves a local process into a new pid namespace, as a node does with a guest.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -13,7 +13,7 @@ use afield_image::{
     Held, Image, MappedFile, Pages, Program, Restore, SKELETON, ThreadId, Tracking, capture, replace,
 };
 
-/// The options with which a node traces.
+/// The ptrace options that a node uses.
 const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
@@ -22,13 +22,13 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACESECCOMP
     | libc::PTRACE_O_EXITKILL;
 
-/// Longest wait for anything.
+/// Timeout for every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Bytes of a piece of memory.
+/// Maximum size of a memory chunk.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// A directory that is removed at the end.
+/// A temporary directory, removed on drop.
 pub struct Directory(pub PathBuf);
 
 impl Directory {
@@ -39,7 +39,7 @@ impl Directory {
         Self(path)
     }
 
-    /// Builds a program of `tests/programs`.
+    /// Compiles a C program from `tests/programs`.
     pub fn build(&self, name: &str) -> PathBuf {
         let source = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("tests/programs")
@@ -58,7 +58,7 @@ impl Drop for Directory {
     }
 }
 
-/// Waits until something is there.
+/// Polls `look` until it returns a value. Panics on timeout.
 pub fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
@@ -70,19 +70,19 @@ pub fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// A program that runs, wherever that is, and writes to a file.
+/// A running test program, moved or not, whose output goes to a file.
 pub struct Running {
-    /// Its pid here.
+    /// The program's pid in the test's pid namespace.
     pub pid: i32,
     output: PathBuf,
-    /// Itself, or what keeps its world.
+    /// The program itself, or the `unshare` process that owns its namespaces.
     child: Child,
-    /// The world ends when its shell cannot read any more.
+    /// Standard input of the shell in the new namespaces, held open to keep it alive.
     _input: Option<ChildStdin>,
 }
 
 impl Running {
-    /// Starts it natively.
+    /// Starts a program natively.
     pub fn start(directory: &Directory, command: &mut Command) -> Self {
         let output = directory.0.join("output");
         let file = || File::options().create(true).append(true).open(&output).unwrap();
@@ -96,12 +96,12 @@ impl Running {
         }
     }
 
-    /// What it has written.
+    /// Returns the program's output so far.
     pub fn output(&self) -> String {
         fs::read_to_string(&self.output).unwrap()
     }
 
-    /// Waits for a line of its output.
+    /// Waits for an output line that begins with `start`.
     pub fn await_line(&self, start: &str) {
         await_some(&format!("line {start:?}"), || {
             self.output()
@@ -111,7 +111,7 @@ impl Running {
         });
     }
 
-    /// Waits for its end; returns what it has written.
+    /// Waits for the program to exit successfully and returns its output.
     pub fn finish(mut self) -> String {
         let status = await_some("the program's end", || self.child.try_wait().unwrap());
         let output = self.output();
@@ -119,18 +119,18 @@ impl Running {
         output
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the program. `name` is a `kill` option such as `-USR1`.
     pub fn signal(&self, name: &str) {
         let status = Command::new("kill").args([name, &self.pid.to_string()]).status();
         assert!(status.unwrap().success());
     }
 
-    /// Moves it into a new world.
+    /// Moves the program into new namespaces.
     pub fn relocate(self, directory: &Directory) -> Self {
         self.relocate_as(directory, |_| {})
     }
 
-    /// Moves it, and lets somebody see or change its image.
+    /// Moves the program, letting `see` inspect or modify its image.
     pub fn relocate_as(self, directory: &Directory, see: impl FnOnce(&mut Image)) -> Self {
         let held = Held::stop(self.pid).unwrap();
         let mut image = held.capture();
@@ -141,7 +141,8 @@ impl Running {
         moved
     }
 
-    /// Moves it into a new world while it runs, but for what it writes last. `meanwhile` comes before the first round.
+    /// Moves the program into new namespaces with `rounds` of pre-copy. `meanwhile` runs before the first
+    /// round.
     pub fn relocate_ahead(self, directory: &Directory, rounds: usize, meanwhile: impl FnOnce(&Self)) -> Self {
         let held = Held::stop(self.pid).unwrap();
         let early = held.capture();
@@ -180,7 +181,7 @@ impl Running {
         moved
     }
 
-    /// Starts a skeleton in a new world.
+    /// Starts the placeholder program in new namespaces, with the image's pid.
     fn enter_world(directory: &Directory, image: &Image, output: PathBuf) -> (Self, Skeleton) {
         let program = directory.0.join("skeleton");
         if !program.exists() {
@@ -189,7 +190,7 @@ impl Running {
         }
         let inner = image.threads[0].id;
         let (redirections, files) = open_files(image);
-        // The last pid is set by writing one less; the shell's next child gets ours.
+        // Setting `ns_last_pid` to one less gives the shell's next child the wanted pid.
         let script = format!(
             "{redirections}
              echo {} > /proc/sys/kernel/ns_last_pid
@@ -234,7 +235,8 @@ impl Running {
         (running, skeleton)
     }
 
-    /// Moves it into a new world, and leaves a deputy in its place, which waits to be told to become it again.
+    /// Moves the program into new namespaces and leaves a mock deputy in its place, which waits for
+    /// `come_home`.
     pub fn depart(&self, directory: &Directory) -> Self {
         let held = Held::stop(self.pid).unwrap();
         let image = held.capture();
@@ -252,7 +254,7 @@ impl Running {
             path: b"/nowhere".to_vec(),
             ..Program::default()
         };
-        // What fails changes nothing.
+        // A failed `replace` must leave the process unchanged.
         assert!(replace(&held.threads, &image, &[], &nowhere).is_err());
         let (moved, skeleton) = Self::enter_world(directory, &image, self.output.clone());
         skeleton.fill(image.clone(), self.pid, held.threads.len());
@@ -261,7 +263,7 @@ impl Running {
         moved
     }
 
-    /// Brings it back to its deputy.
+    /// Restores the moved program into its mock deputy.
     pub fn come_home(&self, moved: Self, directory: &Directory) {
         let held = Held::stop(moved.pid).unwrap();
         let image = held.capture();
@@ -288,7 +290,7 @@ impl Running {
 
     fn end(mut self, threads: &[ThreadId]) {
         self.signal("-9");
-        // Its end is reported when whoever traces its threads has heard of theirs.
+        // The exit is reported only after the tracer has reaped the threads.
         let is_child = self.child.id() as i32 == self.pid;
         for thread in threads.iter().skip(usize::from(is_child)).rev() {
             while ptrace::wait(thread.outer).is_ok_and(|status| libc::WIFSTOPPED(status)) {}
@@ -303,7 +305,7 @@ trait Captured {
 }
 
 impl Captured for Held {
-    /// Its image, after it has gone over a link.
+    /// Captures the image and round-trips it through the wire encoding.
     fn capture(&self) -> Image {
         let image = capture(&self.threads, &self.sleepers).unwrap();
         Image::decode(&image.encode().unwrap()).unwrap()
@@ -314,7 +316,7 @@ fn quoted(path: &[u8]) -> String {
     format!("'{}'", String::from_utf8_lossy(path).replace('\'', "'\\''"))
 }
 
-/// Commands of a shell that open an image's files, and under which numbers.
+/// Returns shell commands that open an image's files, and the descriptor numbers they use.
 fn open_files(image: &Image) -> (String, Vec<i32>) {
     let mut commands = String::new();
     let mut files = Vec::new();
@@ -341,14 +343,14 @@ fn inner_id(tid: i32) -> u32 {
     ids.split_ascii_whitespace().last().unwrap().parse().unwrap()
 }
 
-/// A process at its exec event.
+/// A process stopped at its exec event.
 struct Skeleton {
     leader: ThreadId,
     files: Vec<i32>,
 }
 
 impl Skeleton {
-    /// Stops a process that executes a program when it is told to.
+    /// Attaches to a process, calls `go` to trigger its `execve`, and waits for the exec event.
     fn stop(leader: ThreadId, files: Vec<i32>, go: impl FnOnce()) -> Self {
         let tid = leader.outer;
         ptrace::seize(tid, OPTIONS).unwrap();
@@ -363,7 +365,7 @@ impl Skeleton {
         }
     }
 
-    /// Makes it the image's process, with the pages of another, and lets it run.
+    /// Restores the image into this process, with pages read from `source`, and resumes it.
     fn fill(self, image: Image, source: i32, threads: usize) {
         let mut pages = Pages::new(source, &image).unwrap();
         let restore = Restore::begin(self.leader, image, &self.files).unwrap();

@@ -1,4 +1,4 @@
-//! x86-64.
+//! Registers and machine code for x86-64.
 
 mod checks;
 mod cpu;
@@ -65,13 +65,13 @@ pub struct Registers {
 /// `orig_rax` outside of system calls.
 const NO_CALL: u64 = u64::MAX;
 
-/// The code segment of 64-bit programs.
+/// Code segment selector of 64-bit programs.
 const CODE_64: u64 = 0x33;
 
-/// Single steps.
+/// The single-step bit in `eflags`.
 const TRAP_FLAG: u64 = 1 << 8;
 
-/// Bytes of the instruction that makes a system call.
+/// Length of the `syscall` instruction.
 const CALL_BYTES: u64 = 2;
 
 /// Bytes below the stack pointer that belong to the program.
@@ -87,12 +87,12 @@ impl Registers {
         (call >= 0).then_some(call)
     }
 
-    /// Whether the call is one that continues another, whose number nobody knows any more.
+    /// Returns whether the call is `restart_syscall`, which hides the original call's number.
     pub fn continues_another(&self) -> bool {
         self.system_call() == Some(RESTART)
     }
 
-    /// What the call returns; -512 to -516 say how the kernel makes it again.
+    /// The system call's return value. -512 to -516 are the kernel's restart codes.
     pub fn result(&self) -> i64 {
         self.rax as i64
     }
@@ -102,7 +102,7 @@ impl Registers {
         self.rip
     }
 
-    /// The call's arguments.
+    /// The system call's arguments.
     pub fn arguments(&self) -> [u64; 6] {
         [self.rdi, self.rsi, self.rdx, self.r10, self.r8, self.r9]
     }
@@ -112,7 +112,7 @@ impl Registers {
         self.cs == CODE_64
     }
 
-    /// The thread makes its call once more.
+    /// Returns registers with which the thread repeats its system call.
     #[must_use]
     pub fn before_call(&self) -> Self {
         Self {
@@ -123,7 +123,7 @@ impl Registers {
         }
     }
 
-    /// The thread has left its call with this result.
+    /// Returns registers with which the thread's system call has returned `result`.
     #[must_use]
     pub fn after_call(&self, result: i64) -> Self {
         Self {
@@ -133,7 +133,8 @@ impl Registers {
         }
     }
 
-    /// The thread makes a call at an instruction for that.
+    /// Returns registers with which the thread makes a system call at the `syscall` instruction at
+    /// `instruction`.
     #[must_use]
     pub fn calling(&self, instruction: u64, number: i64, arguments: [u64; 6]) -> Self {
         let [rdi, rsi, rdx, r10, r8, r9] = arguments;
@@ -152,7 +153,7 @@ impl Registers {
         }
     }
 
-    /// The thread runs the stub over records between two addresses.
+    /// Returns registers with which the thread runs the batch stub on the records from `first` to `end`.
     #[must_use]
     pub fn running_stub(&self, stub: u64, first: u64, end: u64) -> Self {
         Self {
@@ -171,13 +172,13 @@ impl Registers {
         self.rsp
     }
 
-    /// The highest address below the program's stack that nothing uses, aligned.
+    /// Returns the highest aligned address below the stack's red zone.
     pub fn below_stack(&self) -> u64 {
         self.rsp.wrapping_sub(RED_ZONE_BYTES) & !15
     }
 }
 
-/// Where code has an instruction that makes a system call.
+/// Returns the offset of the first `syscall` instruction in `code`.
 pub fn find_call_instruction(code: &[u8]) -> Option<usize> {
     code.windows(2).position(|bytes| bytes == [0x0f, 0x05])
 }
@@ -217,9 +218,9 @@ pub fn trampoline(address: u64, target: Option<u64>, number: i64) -> Vec<u8> {
     .concat()
 }
 
-/// The number of the call that code makes at its end, as far as that can be seen: what it has loaded last into `eax`.
+/// Guesses the number of the system call at the end of `code` from the last constant loaded into `eax`.
 pub fn number_of_call(code: &[u8]) -> Option<i64> {
-    /// `mov $number, %eax`
+    /// Opcode of `mov $number, %eax`.
     const LOAD: u8 = 0xb8;
     const NUMBERS: i64 = 512;
     let loads = code.windows(5).filter(|bytes| bytes[0] == LOAD);

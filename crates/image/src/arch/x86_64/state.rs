@@ -1,4 +1,4 @@
-//! Floating-point and vector registers, independent of where a processor has them in memory.
+//! Floating-point and vector registers, in a form independent of the CPU's XSAVE layout.
 
 use afield_abi::arch::native::cpu::{Cpu, TILE_DATA};
 use serde::{Deserialize, Serialize};
@@ -6,27 +6,27 @@ use serde::{Deserialize, Serialize};
 use super::Call;
 use crate::sys::machine;
 
-/// Bytes of the part that all processors have at the same place.
+/// Size of the legacy FXSAVE area, whose layout is the same on all CPUs.
 const LEGACY_BYTES: usize = 512;
-/// Where that has notes of the kernel's.
+/// The bytes of the legacy area that the kernel reserves for itself.
 const KERNEL_NOTES: std::ops::Range<usize> = 464..512;
-/// Which parts are in use.
+/// Location of `XSTATE_BV`, the bitmap of components in use.
 pub(super) const IN_USE: std::ops::Range<usize> = 512..520;
-/// Access rights of protection keys.
+/// Component number of the protection key rights register (PKRU).
 const KEYS: u8 = 9;
 
-/// The content of extended registers.
+/// A thread's extended register state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtendedState {
-    /// x87 and SSE registers, as FXSAVE has them.
+    /// x87 and SSE registers in FXSAVE format.
     legacy: Vec<u8>,
-    /// Which parts are not in their initial state.
+    /// Bitmap of the components that are not in their initial state.
     in_use: u64,
-    /// Those behind the legacy ones, by number.
+    /// The components after the legacy area, with their numbers.
     parts: Vec<(u8, Vec<u8>)>,
 }
 
-/// Where this machine's processor has a part.
+/// Returns the byte range of a component in this CPU's XSAVE area.
 fn place(part: u8) -> std::ops::Range<usize> {
     const LEAF: u32 = 0xd;
     if super::local_cpu().components & 1 << (part % 64) == 0 {
@@ -38,7 +38,7 @@ fn place(part: u8) -> std::ops::Range<usize> {
 }
 
 impl ExtendedState {
-    /// Takes apart what the kernel gives of a thread.
+    /// Parses a thread's XSAVE area as returned by ptrace.
     pub fn parse(state: &[u8]) -> Option<Self> {
         let legacy = state.get(..LEGACY_BYTES)?.to_vec();
         let in_use = match state.get(IN_USE) {
@@ -71,10 +71,10 @@ impl ExtendedState {
         })
     }
 
-    /// Puts it into `state`, which the kernel has given of a thread of this machine.
+    /// Copies the saved registers into `state`, the XSAVE area of a thread on this machine.
     ///
     /// # Errors
-    /// The number of a part that this processor has not.
+    /// Returns the number of a component that this CPU lacks.
     pub fn fill(&self, state: &mut [u8]) -> Result<(), u8> {
         let mut in_use = self.in_use & 3;
         let kept = (0..LEGACY_BYTES).filter(|at| !KERNEL_NOTES.contains(at));
@@ -89,7 +89,7 @@ impl ExtendedState {
                     place.copy_from_slice(bytes);
                     in_use |= 1 << (number % 64);
                 }
-                // Every thread has rights, whether there are keys or not; who uses keys is told by his mappings.
+                // Every thread has PKRU state, even without keys. Actual use of keys shows in the mappings.
                 _ if *number == KEYS => {}
                 _ => return Err(*number),
             }

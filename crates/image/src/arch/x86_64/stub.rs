@@ -1,8 +1,8 @@
-//! A piece of code that makes system calls from a list: one stop of its thread for all of them.
+//! Machine code that runs a batch of system calls with a single ptrace stop.
 
 use zerocopy::IntoBytes;
 
-/// The code. `rbx` has the address of the first record, `r12` that behind the last; a breakpoint ends it.
+/// The batch stub. `rbx` points to the first record and `r12` past the last. Ends with a breakpoint.
 pub const STUB: [u8; 45] = [
     0x4c, 0x39, 0xe3, // 0: cmp %r12, %rbx
     0x74, 0x27, // je 44
@@ -20,23 +20,23 @@ pub const STUB: [u8; 45] = [
     0xcc, // 44: int3
 ];
 
-/// Where the thread is when the breakpoint has stopped it.
+/// Offset of the instruction pointer in the stub after its final breakpoint.
 pub const STUB_END: u64 = 45;
 
-/// Bytes of a record: number, arguments, result.
+/// Size of a call record: number, arguments and result.
 pub const RECORD_BYTES: usize = 64;
 
-/// A system call.
+/// A system call to inject into a tracee.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
-    /// `SYS_*`
+    /// System call number (`SYS_*`).
     pub number: i64,
-    /// Those that it does not take are 0.
+    /// System call arguments; unused ones are 0.
     pub arguments: [u64; 6],
 }
 
 impl Call {
-    /// A call with as many arguments as it takes.
+    /// Creates a call, padding the arguments with zeros.
     pub fn new<const N: usize>(number: i64, arguments: [u64; N]) -> Self {
         let mut all = [0; 6];
         for (place, argument) in all.iter_mut().zip(arguments) {
@@ -49,7 +49,7 @@ impl Call {
     }
 }
 
-/// Calls as the stub takes them.
+/// Encodes calls as records for the batch stub.
 pub fn records(calls: &[Call]) -> Vec<u8> {
     let mut records = Vec::with_capacity(calls.len() * RECORD_BYTES);
     for call in calls {
