@@ -1,7 +1,7 @@
-//! A connected stream of bytes, which a link between machines runs over.
+//! The connected byte stream that carries a link between machines.
 //!
-//! The link reads and writes it from several threads. Only [`ByteStream::read`] with `wait` may wait; it ends when the
-//! stream is [shut down](ByteStream::shutdown).
+//! Several threads read and write the stream. Only [`ByteStream::read`] with `wait` may block; it returns
+//! when the stream is [shut down](ByteStream::shutdown).
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -12,50 +12,52 @@ use std::time::Instant;
 
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
-/// A connected stream of bytes: TCP as it is, or encrypted.
+/// A connected byte stream: plain or encrypted TCP.
 ///
 /// Reading and writing are independent: one thread may read while another writes.
 pub trait ByteStream: fmt::Debug + Send + Sync {
-    /// Reads what is there, at most `buffer.len()` bytes. 0 is the end of the stream. If nothing is there it waits, or
-    /// fails with `WouldBlock` if it may not.
+    /// Reads up to `buffer.len()` bytes; returns 0 at end of stream. If no data is available, blocks if
+    /// `wait` is set and otherwise fails with `WouldBlock`.
     fn read(&self, buffer: &mut [u8], wait: bool) -> io::Result<usize>;
 
-    /// Takes bytes to be sent, without waiting: how many it took of `slices` in their order, at least one. `WouldBlock` if
-    /// there is no room for any.
+    /// Writes from `slices` without blocking and returns the number of bytes accepted, at least one. Fails
+    /// with `WouldBlock` if the send buffer is full.
     fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
 
-    /// Goes on sending what [`write`](Self::write) has taken but the kernel had no room for (an encrypted stream's records),
-    /// without waiting. True if nothing of it is left.
+    /// Sends data that [`write`](Self::write) accepted but could not pass to the kernel (buffered TLS
+    /// records), without blocking. Returns true if nothing remains buffered.
     fn flush(&self) -> io::Result<bool> {
         Ok(true)
     }
 
-    /// True if there are bytes to read that polling [`socket`](Self::socket) does not show.
+    /// Returns true if input is buffered in user space, where polling [`socket`](Self::socket) does not
+    /// detect it.
     fn has_buffered(&self) -> bool {
         false
     }
 
-    /// To poll: readable when there may be something to read, writable when there may be room.
+    /// Returns the underlying socket, for polling.
     fn socket(&self) -> BorrowedFd<'_>;
 
-    /// Ends the stream in both directions, at once and for good; whoever waits in [`read`](Self::read) comes back.
+    /// Shuts the stream down in both directions, immediately and permanently. Wakes any thread blocked in
+    /// [`read`](Self::read).
     fn shutdown(&self);
 }
 
-/// Turns a connected socket into the stream that the link runs over, within a deadline.
+/// Callback that wraps a connected, blocking socket in the link's byte stream, by a deadline.
 ///
-/// It is called in the process that owns the session, when the [preamble](crate::preamble) has been exchanged, for the first
-/// connection as for each that resumes the session. The socket is a blocking one.
+/// It runs in the process that owns the session, after the [preamble](crate::preamble) exchange, for the
+/// first connection and for every reconnection.
 pub type Secure = Arc<dyn Fn(TcpStream, Instant) -> io::Result<Arc<dyn ByteStream>> + Send + Sync>;
 
-/// TCP as it is.
+/// An unencrypted TCP stream.
 #[derive(Debug)]
 pub struct Plain {
     socket: TcpStream,
 }
 
 impl Plain {
-    /// Adopts a connected, blocking socket.
+    /// Wraps a connected, blocking socket.
     pub fn new(socket: TcpStream) -> io::Result<Self> {
         socket.set_nodelay(true)?;
         Ok(Self { socket })
@@ -84,12 +86,12 @@ impl ByteStream for Plain {
     }
 
     fn shutdown(&self) {
-        // It may be closed already; there is nothing to do about any error.
+        // The socket may already be closed; no error is actionable.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }
 
-/// TCP as it is, for [`Secure`].
+/// Returns a [`Secure`] callback that uses unencrypted TCP.
 pub fn plain() -> Secure {
     Arc::new(|socket, _| Ok(Arc::new(Plain::new(socket)?)))
 }

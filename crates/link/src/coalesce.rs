@@ -1,7 +1,8 @@
-//! A frame that is held back for a moment, so that what follows it can become part of it.
+//! Delays a frame briefly so that subsequent data can be merged into it.
 //!
-//! It has its place in the link's order from the moment at which it is held: whatever is written later goes after it. So nobody who
-//! hears anything of this side can tell that it was held; who is told nothing sees it [a moment](MOMENT) late.
+//! A held frame already has its position in the link's order: any later write flushes it first. So the delay
+//! cannot be observed through other frames from this side. If none follows, the frame is sent after [a short
+//! delay](MOMENT).
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,16 +11,16 @@ use std::time::{Duration, Instant};
 
 use crate::frame::Frame;
 
-/// For how long a frame is held at most.
+/// Maximum time a frame is held.
 pub const MOMENT: Duration = Duration::from_millis(1);
 
-/// After so long without one, who lets frames go sleeps until there is one.
+/// Idle time after which the flush thread stops polling and sleeps until a frame is held.
 const REST: Duration = Duration::from_millis(20);
 
-/// The frame, and who sees to it that it goes.
+/// A slot for one delayed frame, with the state of the thread that flushes it.
 #[derive(Debug, Default)]
 pub struct Hold {
-    /// There is one; changed only by who has the lock.
+    /// Whether a frame is held. Modified only under the `state` lock.
     has_one: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
@@ -27,13 +28,13 @@ pub struct Hold {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The frame, and since when it has been held.
+    /// The held frame and the time it was stored.
     held: Option<(Frame, Instant)>,
-    /// There is a thread that lets frames go.
+    /// The flush thread has been started.
     is_watched: bool,
-    /// It has to be woken.
+    /// The flush thread is sleeping without a timeout and must be woken.
     sleeps: bool,
-    /// Nothing is held any more.
+    /// Coalescing has been shut down; no more frames are accepted.
     over: bool,
 }
 
@@ -42,19 +43,20 @@ impl Hold {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether there is one.
+    /// Returns true if a frame is held.
     pub fn has_one(&self) -> bool {
         self.has_one.load(Ordering::SeqCst)
     }
 
-    /// Lets the frame go, if there is one. Whoever does so at the same time comes back when it has gone.
+    /// Sends the held frame, if any. Concurrent callers block until it has been sent.
     pub fn release(&self, send: impl FnOnce(Frame)) {
         if self.has_one.load(Ordering::SeqCst) {
             self.release_locked(&mut self.lock(), send);
         }
     }
 
-    /// Sent while the lock is held: who finds no frame here may send the next one.
+    /// Sends the held frame under the lock, so that a thread that finds the slot empty can safely send the
+    /// next frame.
     fn release_locked<T>(&self, state: &mut State, send: impl FnOnce(Frame) -> T) -> Option<T> {
         let (frame, _) = state.held.take()?;
         let sent = send(frame);
@@ -62,7 +64,7 @@ impl Hold {
         Some(sent)
     }
 
-    /// Lends the frame that is held to who may make it longer; false if there is none, or it was not changed.
+    /// Lets `extend` append to the held frame. Returns false if no frame is held or it was left unchanged.
     pub fn extend(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         if !self.has_one.load(Ordering::SeqCst) {
             return false;
@@ -73,7 +75,8 @@ impl Hold {
         }
     }
 
-    /// Holds a frame, after the one that was held has been sent. Gives it back if nobody would let it go.
+    /// Sends the currently held frame and holds `frame` instead. Returns `frame` as the error if no flush
+    /// thread is running.
     pub fn hold(&self, frame: Frame, send: impl FnOnce(Frame)) -> Result<(), Frame> {
         let mut state = self.lock();
         if !state.is_watched || state.over {
@@ -88,7 +91,8 @@ impl Hold {
         Ok(())
     }
 
-    /// Starts the thread that lets frames go in good time, once. What `send` gives is dropped when nobody has the lock.
+    /// Starts the thread that flushes held frames on time; call only once. The result of `send` is dropped
+    /// outside the lock.
     pub fn watch<T>(self: &Arc<Self>, send: impl Fn(Frame) -> T + Send + 'static) -> io::Result<()> {
         let hold = Arc::clone(self);
         std::thread::Builder::new()
@@ -99,7 +103,7 @@ impl Hold {
         Ok(())
     }
 
-    /// Ends that thread, and all holding.
+    /// Stops the flush thread and disables coalescing.
     pub fn end(&self) {
         self.lock().over = true;
         self.changed.notify_one();
@@ -153,7 +157,7 @@ mod tests {
         }
     }
 
-    /// One that nobody lets go by himself.
+    /// Returns a `Hold` that accepts frames but has no flush thread.
     fn hold() -> Hold {
         let hold = Hold::default();
         hold.lock().is_watched = true;
@@ -198,7 +202,7 @@ mod tests {
             assert_eq!(heard.recv().unwrap(), payload);
         }
         hold.end();
-        // The thread's end of the channel is gone with it.
+        // The sender is dropped when the thread exits.
         assert!(heard.recv().is_err());
     }
 }

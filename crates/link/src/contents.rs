@@ -1,64 +1,65 @@
-//! What home says of a file's contents behind its reply to an open, for nodes that keep contents from session to session.
+//! File content descriptions that home appends to an open reply, for nodes that cache contents across
+//! sessions.
 //!
-//! A file is cut into pieces of [`PIECE_BYTES`], the last of which may be shorter, and each piece is known by its BLAKE3 hash. A node
-//! that has a piece of that hash need not ask for it, and one that finds another hash over what it has kept throws that away. What is
-//! said holds until home says that the contents have changed, as [`invalidation`](crate::invalidation) has it.
+//! A file is split into chunks of [`PIECE_BYTES`], the last of which may be shorter, each identified by its
+//! BLAKE3 hash. A node need not request a chunk that it has cached, and discards a cached chunk whose data
+//! does not match its hash. A description is valid until home sends an [`invalidation`](crate::invalidation)
+//! for the contents.
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
-//! | 0..8 | size | bytes of the file |
-//! | 8 | form | 0: nothing follows the path; 1: a hash for each piece; 2: the contents, at most [`WHOLE_BYTES_MAX`] |
-//! | 9..11 | path | bytes of the path that follows, where the node's own system may have the same file; 0: it cannot |
+//! | 0..8 | size | file size in bytes |
+//! | 8 | form | data after the path. 0: none; 1: one hash per chunk; 2: the contents, at most [`WHOLE_BYTES_MAX`] |
+//! | 9..11 | path | length of the path that follows, where the node may have its own copy of the file; 0: no such path |
 
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Bytes of a piece.
+/// Size of a file chunk in bytes.
 pub const PIECE_BYTES: usize = 64 << 10;
 
-/// Most bytes of a file of which home says anything: its hashes still are a small part of one reply.
+/// Maximum size of a file whose contents home describes. Its hashes are still a small part of one reply.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// Most bytes of contents behind a reply.
+/// Maximum size of file contents sent inline with an open reply.
 pub const WHOLE_BYTES_MAX: usize = 32 << 10;
 
-/// Longest path.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// BLAKE3 of a piece.
+/// BLAKE3 hash of a file chunk.
 pub type Hash = [u8; 32];
 
-/// The hash of a piece.
+/// Computes the hash of a file chunk.
 pub fn hash(piece: &[u8]) -> Hash {
     *blake3::hash(piece).as_bytes()
 }
 
-/// Pieces of a file of `size` bytes.
+/// Returns the number of chunks in a file of `size` bytes.
 pub fn piece_count(size: u64) -> u64 {
     size.div_ceil(PIECE_BYTES as u64)
 }
 
-/// What is told of the contents.
+/// The form in which a file's contents are described.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Told<'a> {
-    /// Nothing, or nothing new.
+    /// No information, or none that is new to the node.
     Nothing,
-    /// Each piece's hash.
+    /// The hash of each chunk.
     Hashes(&'a [Hash]),
-    /// All of them.
+    /// The complete file contents.
     Whole(&'a [u8]),
 }
 
-/// What home says of a file's contents.
+/// Home's description of a file's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contents<'a> {
-    /// Bytes of the file.
+    /// File size in bytes.
     pub size: u64,
-    /// Where the node may have the same file; empty if it cannot.
+    /// Path at which the node may have its own copy of the file; empty if there is no such path.
     pub path: &'a [u8],
-    /// The contents.
+    /// The chunk hashes or inline data, if any.
     pub told: Told<'a>,
 }
 
@@ -70,14 +71,14 @@ struct Head {
     path: U16,
 }
 
-/// Appends what is said to a reply.
+/// Appends a content description to a reply.
 pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     let (form, told) = match contents.told {
         Told::Nothing => (0, &[][..]),
         Told::Hashes(hashes) => (1, hashes.as_flattened()),
         Told::Whole(data) => (2, data),
     };
-    // A path that is too long is one that no system has.
+    // Omit an overlong path: it cannot exist on the node.
     let path = match contents.path.len() <= PATH_BYTES_MAX {
         true => contents.path,
         false => &[],
@@ -92,10 +93,10 @@ pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     reply.extend_from_slice(told);
 }
 
-/// What is said, of all of `bytes`.
+/// Decodes a content description that spans all of `bytes`.
 ///
 /// # Errors
-/// It is nothing that a home says.
+/// The description is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
     let malformed = || WireError::Malformed("contents of a file");
     let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| malformed())?;
@@ -180,7 +181,7 @@ mod tests {
             path,
             told
         }));
-        // Not as many hashes as pieces.
+        // The hash count differs from the chunk count.
         let hashes = [hash(b"")];
         for size in [0, PIECE_BYTES as u64 + 1] {
             let told = Told::Hashes(&hashes);

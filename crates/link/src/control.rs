@@ -1,8 +1,8 @@
-//! What home and node ask of each other, apart from what guests' calls make them ask.
+//! The RPC interfaces between home and node, for everything except guests' forwarded calls.
 //!
-//! Calls and their replies are frames of kind `Control` on the link and keep their place among all others: what one thread sends
-//! is heard in the order in which it was sent. The link delivers exactly once as long as the session lasts, so a `maybe`
-//! operation is executed once unless the session ends.
+//! Requests and replies are `Control` frames, ordered with all other frames: one thread's messages arrive in
+//! the order it sent them. The link delivers exactly once while the session lasts, so a `maybe` operation is
+//! executed exactly once unless the session ends.
 
 use std::net::SocketAddr;
 
@@ -19,72 +19,76 @@ use crate::sharing::{SharedDescriptors, Sharers};
 use crate::stream::{LinkError, Writer};
 use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 
-/// What a node can be asked to do.
+/// Operations that home calls on a node.
 #[interface(name = "afield.node", version = 12)]
 pub trait Node {
-    /// Starts a guest. Answered when the program has been executed, ahead of anything that it does, or cannot be.
+    /// Starts a guest. Replies once `execve` has succeeded or the start has failed, before any request from
+    /// the program.
     #[at_most_once]
     #[later]
     fn start(&self, spawn: Spawn) -> Result<(), SpawnError>;
-    /// Home's file systems are mounted here now, as [`Hello`](crate::wire::Hello) had it: jobs that are started from now on see
-    /// them so. A file system keeps its number as long as it is mounted.
+    /// Replaces the list of home's mounts sent in [`Hello`](crate::wire::Hello), for jobs started from now
+    /// on. A file system keeps its number while it stays mounted.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
-    /// From now on not all guests of the home's own user may do the same (capabilities): what one has learned of files need not hold for another.
+    /// Reports that guests of home's user no longer all have the same capabilities, so file results cached
+    /// for one guest may not apply to another.
     #[maybe]
     fn rights_differ(&self);
-    /// A signal arrived at the deputy. `info` is the kernel's `siginfo_t`, 128 bytes.
+    /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
     #[maybe]
     fn signal(&self, pid: u32, info: Vec<u8>);
-    /// The deputy is gone: end the guest at once. Nobody waits for its status.
+    /// Kills a guest immediately because its deputy is gone. Its exit status is not needed.
     #[maybe]
     fn kill(&self, pid: u32);
-    /// Home has a deputy ready for the next child of `parent`, which is a guest or itself such a *spare*. The node may fork with this pid
-    /// without asking, and says so ([`Home::forked`]).
+    /// Announces a *spare*: a deputy pre-forked for the next child of `parent`, which is a guest or another
+    /// spare. The node may fork with this pid without asking, and then calls [`Home::forked`].
     #[maybe]
     fn spare(&self, parent: u32, pid: u32);
-    /// The spares of this guest are gone. It waits for home or is stopped, so it has not forked meanwhile.
+    /// Reports that a guest's pre-forked deputies are gone. The guest is waiting for home or stopped, so it
+    /// cannot have forked meanwhile.
     #[maybe]
     fn spares_end(&self, parent: u32);
-    /// Home wants this guest's spares back: [`Home::unfork`] follows for each that is not used by then.
+    /// Recalls a guest's pre-forked deputies. The node calls [`Home::unfork`] for each that is still unused.
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Answer to [`Home::forked`], behind all signals that the parent has got before.
+    /// Acknowledges [`Home::forked`]. Sent after all signals that the parent received earlier.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
-    /// The deputy is stopped: the guest must not compute.
+    /// Pauses a guest because its deputy has been stopped.
     #[maybe]
     fn hold(&self, pid: u32);
-    /// The deputy runs again.
+    /// Resumes a guest because its deputy is running again.
     #[maybe]
     fn release(&self, pid: u32);
-    /// The deputy's priority (`nice`) is this now.
+    /// Reports the deputy's new `nice` value.
     #[maybe]
     fn priority(&self, pid: u32, nice: i8);
-    /// A home object for which a poll was asked with notification by `pid` has become ready: at the deputy's look
-    /// number `look` (see [`crate::wire::HandleReply::look`]) it is so for `events` (`POLL*`).
+    /// Reports that a home object that `pid` polled with notification has become ready for `events`
+    /// (`POLL*`). `look` is the sequence number of the deputy's readiness check (see
+    /// [`crate::wire::HandleReply::look`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
-    /// A guest that [crashes](Home::crashes) does not go home: it dies here.
+    /// Lets a guest that [crashes](Home::crashes) die on the node instead of moving home.
     #[maybe]
     fn dies(&self, pid: u32);
 
     /// Answers [`Home::needs_cpu`]: the guest continues here, unless it has been moved.
     #[maybe]
     fn keep_cpu(&self, pid: u32);
-    /// The guests that there are, so that home can end those whose deputies are no more.
+    /// Returns the pids of all guests, so that home can kill those whose deputies are gone.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn guests(&self) -> Vec<u32>;
-    /// How the session is. With `stages` it also tells from now on where the time of such a call goes.
+    /// Returns session statistics. `stages` also enables per-stage timing of this RPC from now on.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn statistics(&self, stages: bool) -> Statistics;
-    /// How loaded the machine is. Takes a moment if nobody has asked lately.
+    /// Returns the node's load. Takes a moment if there is no recent sample.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn load(&self) -> Load;
-    /// What each of this home's guests has used so far.
+    /// Returns the resource usage of each of this home's guests.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUse>;
@@ -97,170 +101,195 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
-    /// The memory of a guest is to go ahead while it runs: from now on the pages that it writes are noted. Gives what it is now; of what it has open, only the files whose offset home
-    /// keeps. And for how many nanoseconds it has stood still. [`stay`](Self::stay) ends it.
+    /// Starts pre-copying a running guest's memory by enabling dirty-page tracking; [`stay`](Self::stay)
+    /// cancels it. Returns the guest's current state and how many nanoseconds it was paused. The state lists
+    /// only those open files whose offset home maintains.
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
-    /// [`pages`](Self::pages) gives what the guest has written since the last round began; at first all.
+    /// Starts a pre-copy round. [`pages`](Self::pages) then sends the pages dirtied since the previous round
+    /// began, or all pages in the first round.
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
-    /// A guest is to be moved to another node: it is stopped, and stays so until [`stay`](Self::stay) or [`departed`](Self::departed). An error says why it cannot be moved; it
-    /// goes on then. `follows`: its memory has gone ahead, and [`pages`](Self::pages) gives the rest; after a temporary refusal this can be asked again.
+    /// Stops a guest for a move to another node, until [`stay`](Self::stay) or [`departed`](Self::departed).
+    /// If it cannot be moved, the error gives the reason and the guest resumes. `follows` means that its
+    /// memory was pre-copied, so [`pages`](Self::pages) sends only the remainder; the call can be retried
+    /// after a temporary refusal.
     #[at_most_once]
     #[later]
     fn depart(&self, pid: u32, follows: bool) -> Result<MovedGuest, Refusal>;
-    /// Sends the next piece of the memory of a guest that departs, as a frame ahead of the answer, which is its length; 0: that was all.
+    /// Sends the next chunk of a departing guest's memory in a frame that precedes the reply. Returns the
+    /// chunk's length, or 0 when none remains.
     #[at_most_once]
     #[later]
     fn pages(&self, pid: u32) -> Result<u32, String>;
-    /// The guest is not moved after all: it goes on.
+    /// Cancels a move; the guest resumes on this node.
     #[maybe]
     fn stay(&self, pid: u32);
-    /// The guest runs on another node: what is here of it ends, and nobody is told.
+    /// Reports that the guest now runs on another node. The local copy is killed without reporting an exit.
     #[maybe]
     fn departed(&self, pid: u32);
-    /// Makes the process of a guest that comes from another node. It does not run yet; [`kill`](Self::kill) ends it.
+    /// Creates the process for a guest arriving from another node. It does not run yet; [`kill`](Self::kill)
+    /// discards it.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn arrive(&self, guest: MovedGuest) -> Result<(), String>;
-    /// The same for one that goes on running elsewhere: the process has its memory, and nothing open.
+    /// Creates a process to receive the pre-copied memory of a guest that is still running elsewhere. The
+    /// process has none of the guest's descriptors.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn prepare(&self, guest: MovedGuest) -> Result<(), String>;
-    /// The guest itself comes, for which a process was [prepared](Self::prepare). After an error that is of no use any more.
+    /// Updates a [prepared](Self::prepare) process to the guest's final state. After an error the process is
+    /// unusable.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn renew(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Answered when the pieces of its memory that were sent before are in their places, or one cannot be.
+    /// Replies once all memory chunks sent so far have been written to the arriving guest, or a write has
+    /// failed.
     #[at_most_once]
     #[later]
     fn filled(&self, pid: u32) -> Result<(), String>;
-    /// All of its memory is there: makes its threads.
+    /// Creates an arriving guest's threads, once all its memory has been transferred.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn complete(&self, pid: u32) -> Result<(), String>;
-    /// It is here from now on, and runs.
+    /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// A guest's connection to a mailbox is lent as this end of a circuit, whose other end has the number that differs in the last bit: messages do not pass home from
-    /// [`Home::lent`] on. `way` leads to the other end; 0 if that is on this node.
+    /// Delegates a guest's mailbox connection to the node as end `end` of a circuit, whose other end is `end
+    /// ^ 1`. After [`Home::lent`], messages bypass home. `way` identifies the channel to the other end's
+    /// node; 0 if that is this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Home wants it back: [`Home::returned`] follows.
+    /// Recalls a delegated mailbox connection. The node responds with [`Home::returned`].
     #[maybe]
     fn recall(&self, end: u64);
-    /// Home has it, with all that was in it: requests that have waited for that go on.
+    /// Reports that home has taken back a mailbox connection and its queued messages. Requests that were
+    /// waiting for this resume.
     #[maybe]
     fn restore(&self, end: u64);
-    /// The key by which other nodes of this home are to know this one's session.
+    /// Returns the fingerprint of the key that identifies this session to home's other nodes.
     #[at_most_once]
     #[later]
     fn introduce(&self) -> Result<Fingerprint, String>;
-    /// The node with this key is about to come, for what does not pass home: waits for it some seconds. Gives the place, and the key of this one.
+    /// Listens for a few seconds for a direct connection from the node with key `from`. Returns the listening
+    /// address and this session's key.
     #[at_most_once]
     #[later]
     fn listen(&self, way: u64, from: Fingerprint) -> Result<(SocketAddr, Fingerprint), String>;
-    /// Goes there.
+    /// Opens the direct channel `way` to the node that listens on `at` and has the key `key`.
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// The node at the other end of this way has asked home to [pass this on](Home::mark).
+    /// Delivers an ordering marker that the node at the other end of channel `way` asked home to
+    /// [relay](Home::mark).
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
 }
 
-/// What a home can be asked to do.
+/// Operations that a node calls on home.
 #[interface(name = "afield.home", version = 9)]
 pub trait Home {
-    /// A guest forks: the deputy of `pid` forks too. Gives the child's pid, or the errno of the failed fork.
-    /// `exit_signal` is for the parent when the child ends (`SIGCHLD` as a rule, 0 for none); with `sibling` the
-    /// child becomes the caller's sibling (`CLONE_PARENT`). `alone`: the guest has one thread, so that it may get [spares](Node::spare).
+    /// Forks the deputy of `pid` because its guest is forking. Returns the child's pid or an errno.
+    ///
+    /// `exit_signal` is sent to the parent when the child exits (usually `SIGCHLD`, 0 for none). `sibling`
+    /// selects `CLONE_PARENT`. `alone` means that the guest is single-threaded and so may get [pre-forked
+    /// deputies](Node::spare).
     #[at_most_once]
     #[later]
     fn fork(&self, pid: u32, exit_signal: u32, sibling: bool, alone: bool) -> Result<u32, i32>;
-    /// A guest has forked, and its child has the pid of this [spare](Node::spare).
+    /// Reports that a guest forked a child using the pid of a [pre-forked deputy](Node::spare).
     #[maybe]
     fn forked(&self, parent: u32, pid: u32);
-    /// A child deputy that was made for a fork, or a spare, is not needed after all: end it without a trace.
+    /// Silently discards a forked or pre-forked child deputy that is not needed after all.
     #[maybe]
     fn unfork(&self, parent: u32, pid: u32);
-    /// The guest executes another program now. `name` is the command name, at most 15 bytes; `arguments` are NUL-separated, as in
-    /// `/proc/PID/cmdline`, at most 128 KiB.
+    /// Reports that the guest executed a new program. `name` is the command name, at most 15 bytes;
+    /// `arguments` are NUL-separated, as in `/proc/PID/cmdline`, at most 128 KiB.
     #[maybe]
     fn exec(&self, pid: u32, name: Vec<u8>, arguments: Vec<u8>);
-    /// The guest changed its command name (`PR_SET_NAME` by its main thread).
+    /// Reports that the guest changed its command name (`PR_SET_NAME` in its main thread).
     #[maybe]
     fn name(&self, pid: u32, name: Vec<u8>);
-    /// The guest has written over its arguments; they are NUL-separated.
+    /// Reports that the guest overwrote its `argv`. `arguments` are NUL-separated.
     #[maybe]
     fn title(&self, pid: u32, arguments: Vec<u8>);
-    /// The guest ended with this wait status (of `waitpid`).
+    /// Reports that the guest exited, with its `waitpid` status.
     #[maybe]
     fn exit(&self, pid: u32, status: i32, usage: Usage);
-    /// A stop signal's default action: the deputy stops itself with it. [`Node::release`] follows when the deputy runs again
-    /// (which is at once if home's kernel ignores the stop).
+    /// Performs a stop signal's default action: the deputy stops itself with `signal`. [`Node::release`]
+    /// follows when the deputy resumes, or immediately if home's kernel ignores the stop.
     #[maybe]
     fn stop(&self, pid: u32, signal: u32);
-    /// A guest is about to die of a signal by which up to `core` bytes of its memory are dumped (`RLIMIT_CORE`). It waits to be taken home for that, or for
-    /// [`Node::dies`].
+    /// Reports that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The guest
+    /// waits to be moved home for the dump, or for [`Node::dies`].
     #[maybe]
     fn crashes(&self, pid: u32, core: u64);
 
     /// A guest may need another CPU. It is stopped until it has been moved, or until [`Node::keep_cpu`].
     #[maybe]
     fn needs_cpu(&self, pid: u32, need: CpuNeed);
-    /// A call was refused because it is not possible afield.
+    /// Reports that a system call was rejected because guests cannot use it.
     #[maybe]
     fn unsupported(&self, pid: u32, call: u32, errno: i32);
-    /// A call was refused because what it was to do with something is not possible afield; `why` says with what, and what would be.
+    /// Reports that a system call was rejected because it is unsupported for the object involved. `why` names
+    /// the object and what would work instead.
     #[maybe]
     fn refused(&self, pid: u32, call: u32, errno: i32, why: String);
-    /// The thread that has made this guest has ended, and others of its process go on.
+    /// Reports that the thread that created this guest has exited, while the rest of the parent process keeps
+    /// running.
     #[maybe]
     fn deserted(&self, pid: u32);
-    /// Something that the user of this guest's job should know.
+    /// Sends a message to the user of this guest's job.
     #[maybe]
     fn notice(&self, pid: u32, text: String);
-    /// The node is about to end: home moves its guests elsewhere. Answered when it has tried; how many stay.
+    /// Asks home to move its guests elsewhere because the node is shutting down. Replies after the attempt,
+    /// with the number of guests that remain.
     #[at_most_once]
     #[later]
     fn vacate(&self) -> u32;
-    /// The node ends the session, for this reason.
+    /// Reports why the node is ending the session.
     #[maybe]
     fn farewell(&self, why: String);
-    /// No guest has the object of a [`HandleOp::Share`](crate::wire::HandleOp::Share) any more.
+    /// Reports that no guest references an object retained by
+    /// [`HandleOp::Share`](crate::wire::HandleOp::Share) any more.
     #[maybe]
     fn released(&self, handle: u64);
-    /// Nothing but the round trip.
+    /// Makes a round trip and does nothing else.
     #[at_least_once(timeout = "5s")]
     fn ping(&self);
-    /// What the guest has open has changed since home was told last. At most [`DESCRIPTORS_TOLD`] changes, of numbers below that.
+    /// Reports changes to the guest's descriptor table since the last report. [`DESCRIPTORS_TOLD`] bounds
+    /// both the count of changes and the descriptor numbers.
     #[maybe]
     fn descriptors(&self, pid: u32, changes: Vec<DescriptorChange>);
-    /// The guest ignores a signal from now on, or no longer does: `SIGTSTP`, `SIGTTIN` or `SIGTTOU`.
+    /// Reports that the guest started or stopped ignoring `SIGTSTP`, `SIGTTIN` or `SIGTTOU`.
     #[maybe]
     fn ignores(&self, pid: u32, signal: u32, ignored: bool);
-    /// The guest `parent` has been told that its child `pid` has ended, and how. Whatever the node sends later finds that process gone.
+    /// Reports that guest `parent` has collected the exit status of its child `pid`. All later requests from
+    /// the node see that process as reaped.
     #[maybe]
     fn reap(&self, parent: u32, pid: u32);
-    /// Guests have opened these files by answers that home had given ahead. At most [`OPENED_TOLD`], by the node ids of the file service.
+    /// Reports files that guests opened using prefetched replies, by the file service's inode ids. At most
+    /// [`OPENED_TOLD`] per call.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
-    /// All that the guest has written to a lent connection, and is to pass home, has gone there.
+    /// Confirms the delegation of a mailbox connection: all of the guest's writes that still go through home
+    /// have been sent.
     #[maybe]
     fn lent(&self, end: u64);
-    /// The connection cannot be lent, or the guest does with it what only home can do: home is to take it back.
+    /// Asks home to take back a mailbox connection, because it cannot be delegated or the guest needs an
+    /// operation that only home supports.
     #[maybe]
     fn give_up(&self, end: u64);
-    /// What there is of the end (`Returned` of `coordination::circuits`, encoded).
+    /// Hands back the state of a recalled circuit end (an encoded `Returned` from `coordination::circuits`).
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
-    /// The node at the other end of this way is to hear of this behind all that home has to tell it by now.
+    /// Relays an ordering marker to the node at the other end of channel `way`, after everything home
+    /// currently has to send to that node.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
-    /// This way leads nowhere any more.
+    /// Reports that the node-to-node channel `way` is disconnected.
     #[maybe]
     fn part(&self, way: u64);
 }
@@ -282,115 +311,115 @@ pub enum CpuNeed {
 /// A guest's connection to a mailbox.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailSocket {
-    /// The process that has connected.
+    /// The process that connected to the mailbox.
     pub pid: u32,
-    /// Where: `NAME/ROLE`.
+    /// The mailbox endpoint, as `NAME/ROLE`.
     pub place: String,
-    /// So many messages at least it has written, or read.
+    /// Lower bound on the number of messages written or read on the connection.
     pub messages: u64,
 }
 
-/// Most files of which home is told at a time that they have been opened.
+/// Maximum number of files in one `opened` report to home.
 pub const OPENED_TOLD: usize = 4096;
 
-/// The numbers of the descriptors of a guest that home is told of are below this.
+/// Exclusive upper bound on the guest descriptor numbers reported to home.
 pub const DESCRIPTORS_TOLD: u32 = 4096;
 
-/// In place of a descriptor's number: the file of the program that the guest executes.
+/// Pseudo descriptor number that stands for the guest's executable.
 pub const PROGRAM: u32 = DESCRIPTORS_TOLD;
 
-/// A change of a guest's descriptors, for home to show.
+/// A change to a guest's descriptor table, reported so that home can display it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub struct DescriptorChange {
-    /// The descriptor.
+    /// The descriptor number.
     pub number: u32,
-    /// What it is now.
+    /// The object that the descriptor now refers to.
     pub now: Held,
 }
 
-/// What a guest has open under a number.
+/// The object that a guest's descriptor refers to.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Held {
-    /// Nothing that home has.
+    /// The descriptor is closed or has no counterpart at home.
     Nothing,
-    /// A file of home's tree, by the node id of the file service.
+    /// A file in home's tree, identified by the file service's inode id.
     File(u64),
-    /// A home object, by its handle.
+    /// A home object, identified by its handle.
     Object(u64),
-    /// A device that the node has as well, by the minor number of those of `/dev/mem`'s kind.
+    /// A memory device that the node also has (such as `/dev/null`), identified by its minor number.
     Device(u32),
 }
 
-/// Most bytes of arguments that home is told.
+/// Maximum size in bytes of the program arguments reported to home.
 pub const ARGUMENTS_BYTES_MAX: usize = 128 << 10;
 
-/// Most bytes of a command's name, without a NUL.
+/// Maximum length of a command name in bytes, excluding the NUL.
 pub const NAME_BYTES_MAX: usize = 15;
 
-/// How a node's session is.
+/// Statistics of a session on a node.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Statistics {
-    /// Guests that there are.
+    /// Number of guests.
     pub guests: u32,
-    /// Those of them that must not compute now.
+    /// Number of paused guests.
     pub held: u32,
-    /// Calls that wait for home.
+    /// Number of calls waiting for a reply from home.
     pub calls: u32,
-    /// The node's part of this call, if it was asked for.
+    /// The node's per-stage timing of the statistics call, if requested.
     pub served: Served,
 }
 
-/// How loaded a node is, for the home that asks.
+/// A node's load, as it applies to the requesting home.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq)]
 pub struct Load {
-    /// CPUs that this home's guests may use.
+    /// Number of CPUs that this home's guests may use.
     pub cpus: u32,
-    /// How many of them others keep busy.
+    /// Number of the usable CPUs that other programs keep busy.
     pub busy: f64,
-    /// How many of them this home's guests keep busy, and what serves them.
+    /// Number of CPUs kept busy by this home's guests and the processes that serve them.
     pub used: f64,
-    /// Its guests compete with the machine's other programs for CPUs, rather than getting what those leave.
+    /// Guests compete for CPUs with the machine's other programs, rather than getting only idle time.
     pub competes: bool,
-    /// Bytes of memory that the machine has.
+    /// Total memory of the machine in bytes.
     pub memory_total: u64,
-    /// Bytes that this home's guests can still have.
+    /// Memory still available to this home's guests, in bytes.
     pub memory_free: u64,
-    /// This home's guests.
+    /// Number of this home's guests.
     pub guests: u32,
-    /// Computing speed of a CPU, as [`machine::speed`](crate::machine::speed) measures it.
+    /// Speed of one CPU, as measured by [`machine::speed`](crate::machine::speed).
     pub speed: f64,
-    /// What part of a CPU's time a program gets at most: less than 1 if the machine is limited to that.
+    /// Maximum fraction of a CPU that one program can get; below 1 if a CPU quota limits the node to that.
     pub part: f64,
-    /// Whether it takes new programs.
+    /// Whether the node accepts new programs.
     pub openness: Openness,
 }
 
 impl Load {
-    /// CPUs that new guests do not get because others use them.
+    /// Returns the number of CPUs unavailable to new guests because other programs use them.
     pub fn taken_by_others(&self) -> f64 {
         if self.competes { 0.0 } else { self.busy }
     }
 }
 
-/// What a guest has used so far.
+/// A guest's resource usage so far.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub struct GuestUse {
-    /// Its pid.
+    /// The guest's pid.
     pub pid: u32,
-    /// CPU time of all its threads, in nanoseconds.
+    /// CPU time of all the guest's threads, in nanoseconds.
     pub cpu_ns: u64,
-    /// Bytes of memory that it has now.
+    /// Current resident memory in bytes.
     pub resident: u64,
 }
 
-/// Whether a node takes new programs.
+/// Whether a node accepts new programs.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Openness {
-    /// It does.
+    /// The node accepts new programs.
     Open,
-    /// Its owner needs it: programs are better sent elsewhere.
+    /// The node's owner is using it; other nodes should be preferred.
     OwnerBusy,
-    /// It ends when those that are there have ended.
+    /// The node will shut down once its current guests have exited.
     Draining,
 }
 

@@ -1,5 +1,7 @@
-//! What home hands to a node on its own machine, beside the link: a socket on which each message is the number of a connection or of an
-//! open file, and its descriptor. What may be done with connections, and when, the link says ([`streams`](crate::streams)); files are to be read.
+//! A side channel over which home passes descriptors to a node on the same machine.
+//!
+//! Each message carries the id of a connection or open file, and its descriptor. The link controls how and
+//! when a connection may be used ([`streams`](crate::streams)); files are passed for reading.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -11,12 +13,12 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
 };
 
-/// What a descriptor is of.
+/// Identifies the object that a passed descriptor refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Given {
-    /// A connection, by its object's number.
+    /// A connection, identified by its object's number.
     Connection(u64),
-    /// A file, by the file service's number of it.
+    /// An open file, identified by its number in the file service.
     File(u64),
 }
 
@@ -43,7 +45,7 @@ impl Given {
     }
 }
 
-/// One end. Nothing waits: what does not fit is refused.
+/// One end of the descriptor-passing channel. Never blocks: sending fails when the buffer is full.
 #[derive(Debug)]
 pub struct FdChannel(OwnedFd);
 
@@ -60,20 +62,20 @@ impl AsFd for FdChannel {
 }
 
 impl FdChannel {
-    /// Both ends.
+    /// Creates both ends of a channel.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Any error from `socketpair`.
     pub fn pair() -> io::Result<(Self, Self)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (one, other) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         Ok((Self(one), Self(other)))
     }
 
-    /// Hands something over.
+    /// Sends a descriptor together with its id.
     ///
     /// # Errors
-    /// The kernel's; `EAGAIN` if too much waits already.
+    /// Any error from `sendmsg`; `EAGAIN` if the channel is full.
     pub fn give(&self, what: Given, object: BorrowedFd<'_>) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
@@ -87,10 +89,11 @@ impl FdChannel {
         Ok(())
     }
 
-    /// What comes next; `None` if no more has come. That for which this process has no descriptor left comes without.
+    /// Receives the next id and descriptor, or `None` if no message is queued. The descriptor is missing if
+    /// this process has reached its descriptor limit.
     ///
     /// # Errors
-    /// The kernel's; `InvalidData` if the other end says what it must not.
+    /// Any error from `recvmsg`; `InvalidData` if the message is malformed.
     pub fn take(&self) -> io::Result<Option<(Given, Option<OwnedFd>)>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
@@ -113,7 +116,7 @@ impl FdChannel {
     }
 }
 
-/// A guest's connection, of which this process has a descriptor, too.
+/// This process's descriptor for a guest's connection.
 #[derive(Debug)]
 pub struct Connection(Option<OwnedFd>);
 
@@ -124,7 +127,7 @@ impl From<OwnedFd> for Connection {
 }
 
 impl Connection {
-    /// The descriptor, for as long as this is there.
+    /// Borrows the socket. Always `Some` until the connection is dropped.
     pub fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.0.as_ref().map(AsFd::as_fd)
     }
@@ -136,11 +139,12 @@ impl Drop for Connection {
     }
 }
 
-/// Closes a descriptor of a guest's connection. If that is the last of it, and its guest wanted that to wait, it waits in a thread of its own.
+/// Closes a descriptor of a guest's connection. If the guest set `SO_LINGER`, the last close may block, so it
+/// runs in a separate thread.
 pub fn close(socket: OwnedFd) {
     let waits = matches!(rustix::net::sockopt::socket_linger(&socket), Ok(Some(time)) if !time.is_zero());
     if waits {
-        // Without a thread it waits here.
+        // If no thread can be spawned, the close blocks here.
         let _ = std::thread::Builder::new().spawn(move || drop(socket));
     }
 }
@@ -175,7 +179,7 @@ mod tests {
         let peer = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (guest, _) = listener.accept().unwrap();
         rustix::net::sockopt::set_socket_linger(&guest, Some(time)).unwrap();
-        // More than the peer, who does not read, has room for.
+        // Fill the socket buffers; the peer does not read.
         guest.set_nonblocking(true).unwrap();
         while (&guest).write(&[0; 65536]).is_ok() {}
         let start = std::time::Instant::now();

@@ -11,17 +11,17 @@ use thiserror::Error;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
-/// Largest payload of one frame: a 1 MiB file-system request with its headers, and an `execve` with the largest
-/// argument list that Linux takes by default.
+/// Maximum payload size of a frame. Fits a 1 MiB file-system request with its headers, or an `execve` with
+/// the largest argument list that Linux accepts by default.
 pub const PAYLOAD_BYTES_MAX: usize = 8 << 20;
 
-/// Bytes of a frame's header.
+/// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = size_of::<Header>();
 
-/// Ids of requests that a node's file door makes carry this bit; the rest of the id is the kernel's `unique`.
+/// Bit set in the ids of requests from a node's FUSE server; the remaining bits are the kernel's `unique`.
 pub const FILE_ID: u64 = 1 << 63;
 
-/// A frame's header as it is on the wire.
+/// Wire format of a frame header.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Header {
@@ -31,7 +31,7 @@ pub struct Header {
     id: U64,
 }
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
@@ -39,15 +39,15 @@ pub enum Kind {
     Hello = 1,
     /// First frame from the node: a [`wire::Welcome`](crate::wire::Welcome).
     Welcome = 2,
-    /// A call of [`control`](crate::control), or what belongs to one.
+    /// An RPC message of the [`control`](crate::control) interfaces.
     Control = 3,
     /// Node to home: a forwarded system call, [`wire::CallHeader`](crate::wire::CallHeader) and its buffers.
     Call = 4,
     /// Home to node: [`wire::CallReply`](crate::wire::CallReply) and the output buffers.
     CallReply = 5,
-    /// Node to home: interrupt the request `id`. It is always answered, by its result or by `EINTR`.
+    /// Node to home: interrupt the request `id`. That request still gets a reply: its result or `EINTR`.
     Cancel = 6,
-    /// Node to home: a raw FUSE request, its header's `pid` being the home pid of the caller (0: unknown).
+    /// Node to home: a raw FUSE request. The header's `pid` is the caller's home pid (0 if unknown).
     File = 7,
     /// Home to node: a raw FUSE reply.
     FileReply = 8,
@@ -55,15 +55,16 @@ pub enum Kind {
     Handle = 9,
     /// Home to node: [`wire::HandleReply`](crate::wire::HandleReply) and data.
     HandleReply = 10,
-    /// Home to node: files that have changed, as [`invalidation`](crate::invalidation) has it.
+    /// Home to node: files that have changed; see [`invalidation`](crate::invalidation).
     Invalidate = 11,
-    /// Home to node: answers to what nobody has asked yet, as [`early`](crate::prefetch) has it.
+    /// Home to node: replies to anticipated requests; see [`prefetch`](crate::prefetch).
     Early = 12,
-    /// Home to node: what has happened to streams, as [`streams`](crate::streams) has it.
+    /// Home to node: stream data and state updates; see [`streams`](crate::streams).
     Streams = 13,
-    /// Pages of process `id`, which is being [moved](crate::moving).
+    /// Memory pages of process `id`, which is being [moved](crate::moving).
     Memory = 14,
-    /// Node to home: messages that guests have read without home, [`wire::PassedMessage`](crate::wire::PassedMessage)s. Goes ahead of whatever their readers do then.
+    /// Node to home: a [`wire::PassedMessage`](crate::wire::PassedMessage) for each mailbox message that a
+    /// guest read without going through home. Precedes any later request from that guest.
     Passed = 15,
 }
 
@@ -90,10 +91,10 @@ impl Kind {
     }
 }
 
-/// Why bytes are not a frame.
+/// Error from encoding or decoding a frame header.
 #[derive(Debug, Error, PartialEq, Eq, Clone, Copy)]
 pub enum FrameError {
-    /// The peer announced more than one frame may carry.
+    /// The payload length exceeds the frame limit.
     #[error("frame of {0} bytes is over the limit of {PAYLOAD_BYTES_MAX}")]
     TooLong(usize),
     /// The kind is not one of [`Kind`].
@@ -104,14 +105,14 @@ pub enum FrameError {
     Reserved,
 }
 
-/// A checked header.
+/// A validated frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// What the payload is.
+    /// The type of the payload.
     pub kind: Kind,
     /// Pairs requests with replies.
     pub id: u64,
-    /// Payload bytes that follow.
+    /// Payload length in bytes.
     pub length: usize,
 }
 
@@ -131,7 +132,7 @@ pub fn encode_head(kind: Kind, id: u64, length: usize) -> Result<[u8; HEADER_BYT
     Ok(bytes)
 }
 
-/// Checks a header that came from the peer.
+/// Decodes and validates a frame header from the peer.
 pub fn decode_head(bytes: &[u8; HEADER_BYTES]) -> Result<Head, FrameError> {
     let mut header = Header::new_zeroed();
     header.as_mut_bytes().copy_from_slice(bytes);
@@ -150,10 +151,10 @@ pub fn decode_head(bytes: &[u8; HEADER_BYTES]) -> Result<Head, FrameError> {
     })
 }
 
-/// One whole frame.
+/// A complete frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// What the payload is.
+    /// The type of the payload.
     pub kind: Kind,
     /// Pairs requests with replies.
     pub id: u64,

@@ -1,8 +1,10 @@
-//! What home says of files that have changed there: payload of [`Kind::Invalidate`](crate::frame::Kind::Invalidate), which the
-//! node applies to all that it keeps before it takes any later frame.
+//! Cache invalidations for files that changed at home: the payload of
+//! [`Kind::Invalidate`](crate::frame::Kind::Invalidate). The node applies them to all its caches before it
+//! handles any later frame.
 //!
-//! A list of entries, each a tag, a node's id (8 bytes, little endian), and for [`Change::Name`] a length (2 bytes) and a name; for [`Now`]
-//! attributes as FUSE has them. Nodes are those of FUSE's replies, as the session's home numbers them.
+//! The payload is a list of entries, each a tag and an inode id (8 bytes, little-endian). [`Change::Name`]
+//! adds a length (2 bytes) and a name; [`Now`] adds attributes in FUSE format. Inode ids are those that home
+//! uses in this session's FUSE replies.
 
 use afield_abi::fuse::Attributes;
 use zerocopy::little_endian::{U16, U64};
@@ -10,64 +12,66 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Most bytes of one payload. Whoever has more to say says [`Change::Everything`].
+/// Maximum size of an invalidation payload. A sender with more changes sends [`Change::Everything`] instead.
 pub const BYTES_MAX: usize = 32 << 10;
 
-/// Longest name that Linux has.
+/// Maximum file name length on Linux.
 const NAME_BYTES_MAX: usize = 255;
 
-/// How long what home says is valid, in seconds, if home watches it: until it says otherwise. What is valid for no time is not to
-/// be kept.
+/// Cache timeout in seconds for files that home watches: valid until invalidated. Replies with a zero timeout
+/// must not be cached.
 pub const FOREVER_SECONDS: u64 = 1 << 32;
 
-/// Something that is not as it was.
+/// One cache invalidation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change<'a> {
-    /// Nothing that is kept can be relied on.
+    /// Invalidates all cached data.
     Everything,
-    /// What a name in a directory means (perhaps nothing), and the directory's listing and attributes; not its other names.
+    /// Invalidates one directory entry (possibly negative) and the directory's listing and attributes, but
+    /// not its other entries.
     Name {
-        /// The directory.
+        /// The directory's inode id.
         directory: u64,
-        /// One name in it.
+        /// The name of the entry.
         name: &'a [u8],
     },
-    /// A node's attributes, and so who may do what with it: for a directory, use names in it.
+    /// Invalidates an inode's attributes and therefore its access checks, including search permission for a
+    /// directory.
     Attributes {
-        /// The node.
+        /// The inode id.
         node: u64,
     },
-    /// A file's contents and attributes; a directory's whole listing and attributes.
+    /// Invalidates a file's contents or a directory's whole listing, along with the attributes.
     Contents {
-        /// The node.
+        /// The inode id.
         node: u64,
     },
 }
 
-/// What a file is, of which the same payload says that it has changed.
+/// Fresh attributes for a file that the same payload invalidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// Its node.
+    /// The file's inode id.
     pub node: u64,
-    /// As they were after the change.
+    /// The attributes after the change.
     pub attributes: Attributes,
 }
 
-/// What a payload says.
+/// A decoded invalidation payload.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct News<'a> {
-    /// In the order in which it is told.
+    /// The invalidations, in wire order.
     pub changes: Vec<Change<'a>>,
-    /// Of some of the files among them.
+    /// Fresh attributes for some of the invalidated files.
     pub now: Vec<Now>,
-    /// What home has said of processes and of its machine (their parents, limits, its name) is not so any more.
+    /// Cached information about home's processes and machine (parent pids, limits, host name) is stale.
     pub facts: bool,
 }
 
-/// Tag of a [`Now`].
+/// Wire tag of a [`Now`] entry.
 const NOW: u8 = 4;
 
-/// Tag of [`News::facts`].
+/// Wire tag of the entry that sets [`News::facts`].
 const FACTS: u8 = 5;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -77,10 +81,10 @@ struct Head {
     node: U64,
 }
 
-/// Appends a change to a payload.
+/// Appends an invalidation to a payload.
 ///
 /// # Errors
-/// The payload, or the name, would be too long; the payload is as it was.
+/// The payload or the name would be too long. The payload is left unchanged.
 pub fn append(payload: &mut Vec<u8>, change: Change<'_>) -> Result<(), WireError> {
     let (tag, node, name) = match change {
         Change::Everything => (0, 0, None),
@@ -101,10 +105,10 @@ pub fn append(payload: &mut Vec<u8>, change: Change<'_>) -> Result<(), WireError
     Ok(())
 }
 
-/// Appends what a file is now.
+/// Appends a file's fresh attributes to a payload.
 ///
 /// # Errors
-/// The payload would be too long; it is as it was.
+/// The payload would be too long; it is left unchanged.
 pub fn append_now(payload: &mut Vec<u8>, now: &Now) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() + size_of::<Attributes>() > BYTES_MAX {
         return Err(WireError::Malformed("list of changes"));
@@ -115,10 +119,10 @@ pub fn append_now(payload: &mut Vec<u8>, now: &Now) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Appends that what home has said of processes is not so any more.
+/// Appends an entry that invalidates cached process and machine information.
 ///
 /// # Errors
-/// The payload would be too long; it is as it was.
+/// The payload would be too long; it is left unchanged.
 pub fn append_facts(payload: &mut Vec<u8>) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() > BYTES_MAX {
         return Err(WireError::Malformed("list of changes"));
@@ -128,10 +132,10 @@ pub fn append_facts(payload: &mut Vec<u8>) -> Result<(), WireError> {
     Ok(())
 }
 
-/// What a payload says.
+/// Decodes an invalidation payload.
 ///
 /// # Errors
-/// It is not one.
+/// The payload is malformed or too long.
 pub fn decode(payload: &[u8]) -> Result<News<'_>, WireError> {
     let malformed = || WireError::Malformed("list of changes");
     if payload.len() > BYTES_MAX {
@@ -211,7 +215,7 @@ mod tests {
         assert!(news.facts);
         assert_eq!((&news.changes[..], &news.now[..]), (&changes[..], &[now][..]));
         for length in 0..payload.len() {
-            // Cut anywhere, it is refused or is a shorter list.
+            // A truncated payload is rejected or decodes to a shorter list.
             let _ = decode(&payload[..length]);
         }
     }

@@ -1,31 +1,32 @@
 //! The link between a home and a node: one ordered stream of frames.
 //!
-//! * [`post_op`]: what a change has left, behind the reply to it.
-//! * [`piggyback`]: what goes before and after frames, found out where they get their order.
-//! * [`carrier`]: a session on connections that come and go: the transport around [`resume`].
-//! * [`contents`]: what home says of a file's contents, for nodes that keep them.
-//! * [`prefetch`]: what home answers before it is asked.
-//! * [`frame`]: the framing, a sans-io decoder that bounds everything a peer can claim.
-//! * [`fd_channel`]: connections that home hands to a node on its own machine.
-//! * [`wire`]: what the frames say: fixed headers for the hot ones, serde messages for control.
-//! * [`invalidation`]: what home says of files that have changed.
-//! * [`promotion`]: what of a node's own becomes home's, inside operations on home objects.
-//! * [`making`]: pipes and the like that another kernel has had.
-//! * [`message`]: the messages of sockets, inside operations on home objects.
-//! * [`machine`]: what a machine says of its own load.
-//! * [`moving`]: a guest on its way to another node.
-//! * [`byte_stream`]: what a link between machines runs over: TCP, or TCP encrypted.
-//! * [`packets`]: packets of a local socket, carried to another machine.
-//! * [`preamble`]: the first bytes of every connection, in clear, by which a node finds the session it is for.
-//! * [`resume`]: one end of a session that survives its connections, sans-io: numbers, acknowledgements, lanes.
-//! * [`secure`]: keys, and TLS on TCP.
-//! * [`streams`]: what home says of streams that are read and written ahead.
-//! * [`stream`]: the thin transport (socketpair or TCP) that carries frames.
-//! * [`sys`]: memory that an embedded node and its home share; options of sockets.
-//! * [`turns`]: several threads that read it.
+//! * [`post_op`]: post-operation attributes, appended to the reply to a modifying request.
+//! * [`piggyback`]: extra frames generated at the moment a frame is sequenced.
+//! * [`carrier`]: the I/O layer around [`resume`], which runs a session over successive connections.
+//! * [`contents`]: descriptions of file contents, for nodes that cache them.
+//! * [`prefetch`]: replies that home sends before the request.
+//! * [`frame`]: framing, with a sans-io decoder that bounds every length from the peer.
+//! * [`fd_channel`]: descriptor passing from home to a node on the same machine.
+//! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
+//! * [`invalidation`]: cache invalidations for files that changed at home.
+//! * [`promotion`]: formats for transferring node-local kernel objects to home.
+//! * [`making`]: recreates pipes and similar objects from another kernel.
+//! * [`message`]: socket messages, as carried by operations on home objects.
+//! * [`machine`]: measures a machine's load.
+//! * [`moving`]: the state of a guest that moves to another node.
+//! * [`byte_stream`]: the transport between machines: plain or encrypted TCP.
+//! * [`packets`]: tunnels a local socket's packets to another machine.
+//! * [`preamble`]: the cleartext start of every connection, by which a node finds its session.
+//! * [`resume`]: the sans-io state machine of a resumable session: sequence numbers, acknowledgements, send
+//!   queues.
+//! * [`secure`]: keys, and TLS over TCP.
+//! * [`streams`]: updates for streams that use read-ahead and write-behind.
+//! * [`stream`]: frame reader and writer over a socketpair or TCP.
+//! * [`sys`]: memory shared between home and an embedded node; socket options.
+//! * [`turns`]: lets several threads take turns reading a link.
 //!
-//! Order is the contract. Both ends hand frames to the stream in the order in which things happened, and handle
-//! them in the order in which they arrive; coherence (what was written before is seen before) rests on this.
+//! Ordering is the link's central guarantee. Both ends send frames in the order in which events occurred and
+//! handle them in arrival order. Coherence (earlier writes are seen first) depends on this.
 
 pub mod byte_stream;
 pub mod carrier;
@@ -58,5 +59,5 @@ pub mod turns;
 pub mod upgrade;
 pub mod wire;
 
-/// Version of everything in this crate that the peer sees. Both ends must agree on it exactly.
+/// Version of all wire formats in this crate. Both ends must have exactly the same version.
 pub const PROTOCOL: u32 = 29;

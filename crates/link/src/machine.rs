@@ -1,4 +1,4 @@
-//! What a machine says of its own load: for homes, which choose where programs compute.
+//! Measures this machine's load, so that homes can decide where to run programs.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -16,26 +16,26 @@ pub fn read_proc(path: impl AsRef<std::path::Path>) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
 }
 
-/// CPU time of the CPUs that this process may use, since the machine was started.
+/// Busy time since boot of the CPUs that this process may use.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuTimes {
-    /// When it was looked at.
+    /// Time of the sample.
     pub at: Instant,
-    /// How long they were busy, all together.
+    /// Total busy time of the CPUs.
     pub busy: Duration,
-    /// What of that had at least normal priority, or was the kernel's.
+    /// The part of `busy` spent in the kernel or at normal or higher priority.
     pub urgent: Duration,
 }
 
 impl CpuTimes {
-    /// As they are now; `None` if `/proc` does not say.
+    /// Samples the CPU times. Returns `None` if `/proc` does not provide them.
     pub fn now() -> Option<Self> {
         let text = std::fs::read_to_string("/proc/stat").ok()?;
         Self::parse(&text, &sched_getaffinity(None).ok()?)
     }
 
     fn parse(text: &str, ours: &CpuSet) -> Option<Self> {
-        /// `USER_HZ`, which is the same on all machines with Linux.
+        /// `USER_HZ`, which is the same on all Linux machines.
         const TICKS_PER_SECOND: u64 = 100;
         let (mut busy, mut urgent, mut lines) = (0u64, 0u64, 0);
         for line in text.lines() {
@@ -65,17 +65,18 @@ impl CpuTimes {
     }
 }
 
-/// The CPUs that this process may use, by its affinity and the limits of its control groups. `/proc` shows a container those of the whole machine.
+/// The CPU capacity that affinity and cgroup quotas allow this process. In a container, `/proc` shows the
+/// whole machine's CPUs instead.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Cpus {
-    /// Those that it may run on.
+    /// Number of CPUs in the affinity mask.
     all: f64,
-    /// How many of them it may keep busy.
+    /// Number of CPUs that the process may keep busy under its quota.
     allowed: f64,
 }
 
 impl Cpus {
-    /// As it is now.
+    /// Reads the current affinity mask and cgroup quota.
     pub fn now() -> Self {
         let all = sched_getaffinity(None).map_or(1.0, |set| f64::from(set.count().max(1)));
         let quota = Groups::of("self").cpus();
@@ -85,17 +86,18 @@ impl Cpus {
         }
     }
 
-    /// How many programs find a CPU each.
+    /// Returns the number of whole CPUs available, at least 1.
     pub fn whole(self) -> u32 {
         (self.allowed as u32).max(1)
     }
 
-    /// What part of a CPU's time one program gets at most.
+    /// Returns the maximum fraction of a CPU that one program can get.
     pub fn part(self) -> f64 {
         self.allowed.min(1.0)
     }
 
-    /// How many of them other programs take that want so many: none of a container's, which has a limit of its own.
+    /// Returns the CPU capacity lost to other programs that demand `others` CPUs. A container with its own
+    /// quota loses none.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,
@@ -127,16 +129,17 @@ pub(crate) fn physical_memory() -> Memory {
     }
 }
 
-/// Computing speed of a CPU: steps of a fixed computation in a nanosecond of CPU time. Measured once, which takes some milliseconds.
+/// Returns the speed of a CPU, in benchmark steps per nanosecond of CPU time. Measured once, which takes a
+/// few milliseconds.
 pub fn speed() -> f64 {
     static SPEED: OnceLock<f64> = OnceLock::new();
-    /// So that some rounds are over before the scheduler takes the CPU away.
+    /// Number of benchmark rounds; enough that some finish without being preempted.
     const ROUNDS: u32 = 8;
     *SPEED.get_or_init(|| (0..ROUNDS).map(|_| measure()).fold(0.0, f64::max))
 }
 
-/// Branches, multiplications and loads that depend on each other, in a table that fits into the second-level cache: roughly as compilers
-/// use a CPU.
+/// Runs one benchmark round: dependent branches, multiplications and loads on a table that fits in the L2
+/// cache, roughly like a compiler's workload.
 fn measure() -> f64 {
     const STEPS: u32 = 100_000;
     const ENTRIES: usize = 1 << 14;

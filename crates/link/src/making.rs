@@ -1,7 +1,8 @@
-//! Making what another kernel has had of its own: pipes, pairs of sockets, event counters, timers, signal descriptors.
+//! Recreates objects from another kernel: pipes, socket pairs, eventfds, timerfds and signalfds.
 //!
-//! Home makes it for a guest who passes it to somebody there, a node for one who comes from another node. How many there can be is bounded by the limit on
-//! descriptors of who makes them, and what is in them by a frame.
+//! Home does this when a guest passes such an object to a process at home; a node does it for a guest
+//! arriving from another node. The creator's descriptor limit bounds the number of objects, and the frame
+//! size bounds their contents.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,16 +21,17 @@ use crate::promotion::{
 use crate::sys::{self, options};
 use crate::wire::{self, WireError};
 
-/// Flags of an open file that it can be given afterwards.
+/// File status flags that can be set after opening.
 const SETTABLE: OFlags = OFlags::APPEND.union(OFlags::NONBLOCK).union(OFlags::DIRECT);
 
-/// Most bytes of a pipe, which for root have no other bound.
+/// Maximum pipe capacity in bytes. The kernel imposes no limit on root.
 const CAPACITY_BYTES_MAX: usize = 16 << 20;
 
-/// What was made: for each end the file, if anybody has it.
+/// The descriptors of a recreated object, one for each end that is open.
 pub type Made = [Option<OwnedFd>; 2];
 
-/// Makes what a request says, whose `contents` follow it; `None` for a kind that needs to know of other objects.
+/// Creates the object described by `making` and `contents`. Returns `None` for an epoll instance, which
+/// depends on other objects.
 pub fn make(making: &Making, contents: &[u8]) -> Result<Option<Result<Made, Errno>>, WireError> {
     let wanted = making.ends.map(|end| end.get() != 0);
     Ok(Some(match Kind::from_wire(making.kind.get()) {
@@ -44,12 +46,12 @@ pub fn make(making: &Making, contents: &[u8]) -> Result<Option<Result<Made, Errn
     }))
 }
 
-/// What another kernel has had of its own, while its ends are given out.
+/// Holds recreated kernel objects until their ends have been claimed.
 #[derive(Debug, Default)]
 pub struct OwnObjects(HashMap<u64, Made>);
 
 impl OwnObjects {
-    /// An end of an object. What says how the object is made comes with the first one.
+    /// Takes one end of an object. The first call for an object creates it from the description in `making`.
     pub fn take(&mut self, object: u64, end: u8, making: &[u8]) -> io::Result<OwnedFd> {
         let malformed = || io::Error::from(io::ErrorKind::InvalidData);
         if !making.is_empty() {
@@ -65,7 +67,7 @@ impl OwnObjects {
     }
 }
 
-/// Gives an open file its flags, as far as they can be changed.
+/// Sets those status flags of an open file that can be changed.
 pub fn set_flags(file: &OwnedFd, flags: u32) -> Result<(), Errno> {
     rustix::fs::fcntl_setfl(file, OFlags::from_bits_retain(flags) & SETTABLE)
 }
@@ -92,7 +94,7 @@ fn pipe(making: &Making, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<Made, Er
         rustix::pipe::fcntl_setpipe_size(&write, capacity)?;
     }
     let [read_flags, write_flags] = making.flags.map(|flags| flags.get());
-    // Nobody empties it meanwhile.
+    // The pipe has no reader yet, so the writes must not block.
     set_flags(&write, write_flags | OFlags::NONBLOCK.bits())?;
     for piece in pieces {
         if rustix::io::write(&write, piece)? != piece.len() {
@@ -104,14 +106,14 @@ fn pipe(making: &Making, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<Made, Er
     Ok([wanted[0].then_some(read), wanted[1].then_some(write)])
 }
 
-/// What is in a pipe: in one piece, or if it keeps what was written apart (`O_DIRECT`), as that was written.
+/// The contents of a pipe: a single chunk, or one chunk per packet in `O_DIRECT` mode.
 #[derive(Debug, Default)]
 pub struct InPipe {
     pub capacity: usize,
     pub pieces: Vec<Vec<u8>>,
 }
 
-/// Most bytes that are kept apart as one packet.
+/// Maximum packet size of an `O_DIRECT` pipe.
 const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
 
 /// Looks into a pipe by the end that is read.
@@ -140,7 +142,7 @@ pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Errno> {
         let mut piece = vec![0; left];
         let count = rustix::io::read(&from, &mut piece[..])?;
         piece.truncate(count);
-        // A read ends where a packet does. Bytes and packets, one behind the other, could not be told apart.
+        // A read stops at a packet boundary. Stream data and adjacent packets could not be told apart.
         let whole = if packets {
             count <= PACKET_BYTES_MAX
         } else {
@@ -169,7 +171,7 @@ fn counter(making: &Making) -> Result<Made, Errno> {
     Ok([Some(file), None])
 }
 
-/// One that has expired as often, and expires next when the other does.
+/// Creates a timerfd with the original's expiration count and next expiry.
 fn timer(making: &Making, timer: &Timer) -> Result<Made, Errno> {
     let (clock, of_now) = match timer.clock {
         libc::CLOCK_REALTIME => (TimerfdClockId::Realtime, ClockId::Realtime),
@@ -222,14 +224,14 @@ fn memory(name: &[u8]) -> Result<Made, Errno> {
     }
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let file = match rustix::fs::memfd_create(name, flags | MemfdFlags::EXEC) {
-        // Kernels before 6.3 know no other kind.
+        // Kernels before 6.3 lack `MFD_EXEC`; their memfds are always executable.
         Err(Errno::INVAL) => rustix::fs::memfd_create(name, flags),
         made => made,
     };
     Ok([Some(file?), None])
 }
 
-/// Makes a pair in which waits what is said.
+/// Creates a socket pair with the given queued data and state.
 fn pair(making: &Making, wanted: [bool; 2], ends: &Pair) -> Result<Made, Errno> {
     let kind = match i32::try_from(making.value.get()) {
         Ok(libc::SOCK_STREAM) => SocketType::STREAM,
@@ -247,7 +249,8 @@ fn pair(making: &Making, wanted: [bool; 2], ends: &Pair) -> Result<Made, Errno> 
     for (end, like) in ends.iter().enumerate() {
         fill(&files[1 - end], &like.waiting)?;
         if like.broken {
-            // Nobody will read this, and the kernel says so to who has sent it.
+            // The other end is closed with this byte unread, which makes the kernel report an error on this
+            // end.
             fill(&files[end], &[vec![0]])?;
         }
     }
@@ -270,7 +273,8 @@ fn pair(making: &Making, wanted: [bool; 2], ends: &Pair) -> Result<Made, Errno> 
     Ok([wanted[0].then_some(one), wanted[1].then_some(other)])
 }
 
-/// Sends what is to wait at the other end. Nobody takes it meanwhile, so there has to be room for all.
+/// Queues data for the other end of a socket pair. There is no reader yet, so all of it must fit in the
+/// buffer.
 fn fill(from: &OwnedFd, pieces: &[Vec<u8>]) -> Result<(), Errno> {
     let size = options::get(from.as_fd(), libc::SO_SNDBUF).map_err(errno)?;
     let mut enlarged = false;
@@ -281,7 +285,7 @@ fn fill(from: &OwnedFd, pieces: &[Vec<u8>]) -> Result<(), Errno> {
             match rustix::net::send(from, &piece[done..], flags) {
                 Ok(count) if done + count == piece.len() => break,
                 Ok(count) => done += count,
-                // It may have been filled before its buffer was made smaller.
+                // The original socket may have been filled before its buffer was shrunk.
                 Err(Errno::AGAIN | Errno::MSGSIZE) if !enlarged => {
                     enlarged = true;
                     options::set(from.as_fd(), libc::SO_SNDBUF, &i32::MAX.to_ne_bytes()).map_err(errno)?;

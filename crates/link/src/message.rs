@@ -1,54 +1,55 @@
-//! Messages of sockets, as [`HandleOp::Send`](crate::wire::HandleOp::Send) and
-//! [`HandleOp::Receive`](crate::wire::HandleOp::Receive) carry them.
+//! Wire format of socket messages in [`HandleOp::Send`](crate::wire::HandleOp::Send) and
+//! [`HandleOp::Receive`](crate::wire::HandleOp::Receive).
 //!
-//! Ancillary data is passed on as the kernel has it, except that a descriptor in it (`SCM_RIGHTS`) is an index into the list of
-//! home objects that goes along.
+//! Ancillary data keeps the kernel's format, except that each `SCM_RIGHTS` descriptor is an index into the
+//! accompanying list of objects.
 
 use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, WireError};
 
-/// Most messages of one operation, as of one `sendmmsg` (`UIO_MAXIOV`).
+/// Maximum number of messages in one operation, as for `sendmmsg` (`UIO_MAXIOV`).
 pub const MESSAGES_MAX: usize = 1024;
-/// Most bytes of data in all messages of one operation.
+/// Maximum total data size of all messages in one operation.
 pub const DATA_BYTES_MAX: usize = 4 << 20;
-/// Longest ancillary data of a message.
+/// Maximum size of a message's ancillary data.
 pub const CONTROL_BYTES_MAX: usize = 64 << 10;
-/// Longest address, `sockaddr_storage`.
+/// Maximum size of a socket address (`sockaddr_storage`).
 pub const NAME_BYTES_MAX: usize = 128;
-/// Longest path of a file that is passed along.
+/// Maximum path length of a file passed with a message.
 pub const PATH_BYTES_MAX: usize = 4096;
-/// Most descriptors that one operation passes.
+/// Maximum number of descriptors passed in one operation.
 pub const OBJECTS_MAX: usize = 1024;
 
 const NONE: u32 = u32::MAX;
 const WHAT: WireError = WireError::Malformed("message");
 
-/// What is passed along with messages.
+/// A descriptor passed with outgoing messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Passed {
-    /// A home object.
+    /// A home object, identified by its handle.
     Handle(u64),
-    /// A file of home's tree: it is opened again, with these open flags and at this offset.
+    /// A file in home's tree, which is reopened with the given flags and offset.
     File {
         /// Absolute path.
         path: Vec<u8>,
         /// Open flags.
         flags: u32,
-        /// Offset.
+        /// File offset.
         offset: i64,
     },
-    /// Something of the node's own, which it keeps under this number for the guest that gets it. At home it is [`stand_in_name`].
+    /// A node-local object, which the node holds under this id for the receiving guest. At home a placeholder
+    /// represents it; see [`stand_in_name`].
     InFlight(u64),
 }
 
-/// Name of the memory file that stands for something of the node's own while it is at home.
+/// Returns the name of the placeholder memfd that represents a node-local object in transit through home.
 pub fn stand_in_name(promise: u64) -> String {
     format!("afield:{promise:016x}")
 }
 
-/// The number in such a name, as a link in `/proc/PID/fd` shows it.
+/// Extracts the object id from a placeholder memfd's link target in `/proc/PID/fd`.
 pub fn promise_of(link: &[u8]) -> Option<u64> {
     let number = link.strip_prefix(b"/memfd:afield:")?.get(..16)?;
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
@@ -57,84 +58,84 @@ pub fn promise_of(link: &[u8]) -> Option<u64> {
 /// A message to be sent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outgoing<'a> {
-    /// Address; `None` for NULL.
+    /// Destination address; `None` for NULL.
     pub name: Option<&'a [u8]>,
     /// Ancillary data.
     pub control: &'a [u8],
-    /// Contents.
+    /// Message data.
     pub data: &'a [u8],
 }
 
-/// Room for a message that is received.
+/// Buffer sizes for receiving one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Room {
-    /// Bytes for an address; `None` for NULL.
+    /// Size of the address buffer; `None` for NULL.
     pub name: Option<usize>,
-    /// Bytes for ancillary data.
+    /// Size of the ancillary data buffer.
     pub control: usize,
-    /// Bytes for contents.
+    /// Size of the data buffer.
     pub data: usize,
 }
 
-/// What is to be received.
+/// Parameters of a `recvmsg` or `recvmmsg` request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Wanted {
-    /// For every message.
+    /// Buffer sizes for each message.
     pub rooms: Vec<Room>,
-    /// Handles for descriptors that come with the messages.
+    /// Handles to assign to descriptors that arrive with the messages.
     pub handles: Vec<u64>,
-    /// `recvmmsg`'s time-out: seconds and nanoseconds.
+    /// Timeout of `recvmmsg`, in seconds and nanoseconds.
     pub timeout: Option<(i64, i64)>,
-    /// It is `recvmmsg`.
+    /// The call is `recvmmsg` rather than `recvmsg`.
     pub many: bool,
 }
 
-/// A file of home's tree, by its path.
+/// The path and identity of a file in home's tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// Home's number of its file system.
+    /// Device number of the file system at home.
     pub device: u64,
-    /// Its inode number there.
+    /// Inode number at home.
     pub inode: u64,
-    /// Absolute path, which may mean something else by now.
+    /// Absolute path, which may refer to a different file by now.
     pub path: Vec<u8>,
 }
 
-/// A descriptor that came with a message.
+/// A descriptor received with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// One of [`Wanted::handles`]; of a promise its number.
+    /// One of [`Wanted::handles`], or the node-local object's id if `promise` is set.
     pub handle: u64,
-    /// It is something of the node's own.
+    /// The descriptor is a placeholder for a node-local object.
     pub promise: bool,
     /// Open-file flags.
     pub flags: u32,
-    /// It has an offset.
+    /// The file is seekable.
     pub seekable: bool,
-    /// The offset.
+    /// The current file offset.
     pub offset: i64,
-    /// Its size, if it has an offset.
+    /// The file size, if the file is seekable.
     pub size: u64,
-    /// Job control applies to it.
+    /// The file is a terminal, subject to job control.
     pub terminal: bool,
-    /// It is a directory, or opened as a way only (`O_PATH`): where it is, if it has a name.
+    /// The location of a directory or `O_PATH` descriptor, if it has a path.
     pub place: Option<Place>,
 }
 
 /// A message that was received.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Incoming<'a> {
-    /// Length of the address, which may be more than there was room for.
+    /// Full length of the source address, which may exceed the buffer size.
     pub name_length: u32,
-    /// The address, as far as there was room.
+    /// The source address, truncated to the buffer size.
     pub name: &'a [u8],
     /// Ancillary data.
     pub control: &'a [u8],
-    /// Contents, as far as there was room.
+    /// Message data, truncated to the buffer size.
     pub data: &'a [u8],
-    /// `MSG_*`.
+    /// `MSG_*` flags of the received message.
     pub flags: u32,
-    /// What the call says of its length.
+    /// The message length that the system call reported.
     pub count: u32,
 }
 
@@ -158,7 +159,7 @@ struct Lengths {
 struct WantedHead {
     messages: U32,
     handles: U32,
-    /// 1: a time-out; 2: it is `recvmmsg`.
+    /// Bit flags. 1: a timeout is set; 2: the call is `recvmmsg`.
     flags: U32,
     seconds: I64,
     nanoseconds: I64,
@@ -169,26 +170,26 @@ struct WantedHead {
 struct ObjectHead {
     handle: U64,
     flags: U32,
-    /// 1: it has an offset; 2: a promise; 4: a terminal; 8: it has a place.
+    /// Bit flags. 1: seekable; 2: placeholder for a node-local object; 4: terminal; 8: has a path.
     kind: U32,
     offset: I64,
     size: U64,
     device: U64,
     inode: U64,
-    /// Bytes of the path that follows.
+    /// Length of the path that follows.
     path: U32,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct PassedHead {
-    /// 0: a handle, 1: a file, 2: a promise.
+    /// 0: home object; 1: file; 2: node-local object.
     kind: U32,
-    /// The handle or promise.
+    /// The home object's handle or the node-local object's id.
     number: U64,
     offset: I64,
     flags: U32,
-    /// Bytes of the path that follows.
+    /// Length of the path that follows.
     path: U32,
 }
 
@@ -201,7 +202,7 @@ struct IncomingHead {
     lengths: Lengths,
 }
 
-/// Encodes messages to be sent, with what goes along.
+/// Encodes outgoing messages and the descriptors passed with them.
 pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[Passed]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let head = SendHead {
@@ -239,7 +240,7 @@ pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[Passed]) -> Vec<u8>
     bytes
 }
 
-/// Decodes them: nothing left over, everything within the bounds named here.
+/// Decodes outgoing messages. Enforces this module's limits and rejects trailing bytes.
 pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<Passed>), WireError> {
     let (head, mut rest) = wire::split::<SendHead>(bytes, "message")?;
     let count = bounded(head.objects.get(), OBJECTS_MAX)?;
@@ -282,7 +283,7 @@ pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<Passed>),
     }
 }
 
-/// Encodes a wish to receive.
+/// Encodes a receive request.
 pub fn encode_wanted(wanted: &Wanted) -> Vec<u8> {
     let (seconds, nanoseconds) = wanted.timeout.unwrap_or_default();
     let head = WantedHead {
@@ -307,7 +308,7 @@ pub fn encode_wanted(wanted: &Wanted) -> Vec<u8> {
     bytes
 }
 
-/// Decodes it, within the bounds named here.
+/// Decodes a receive request, enforcing this module's limits.
 pub fn decode_wanted(bytes: &[u8]) -> Result<Wanted, WireError> {
     let (head, rest) = wire::split::<WantedHead>(bytes, "message")?;
     let (handles, mut rest) = decode_handles(rest, head.handles.get())?;
@@ -342,7 +343,7 @@ pub fn decode_wanted(bytes: &[u8]) -> Result<Wanted, WireError> {
     })
 }
 
-/// Encodes messages that were received.
+/// Encodes received messages and their descriptors.
 pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8> {
     let head = SendHead {
         messages: U32::new(messages.len() as u32),
@@ -389,7 +390,8 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
     bytes
 }
 
-/// Decodes them, against what was asked for: no more messages, no longer parts, no other handles, each handle once.
+/// Decodes received messages and checks them against the request. Rejects extra messages, oversized parts,
+/// and unknown or duplicate handles.
 pub fn decode_incoming<'a>(
     bytes: &'a [u8],
     wanted: &Wanted,
@@ -510,7 +512,7 @@ mod tests {
             for bit in 0..8 {
                 let mut damaged = bytes.clone();
                 damaged[place] ^= 1 << bit;
-                // Whatever it is now, it is within bounds.
+                // Corrupted input that still decodes must respect the limits.
                 if let Ok((messages, objects)) = decode_outgoing(&damaged) {
                     assert!(messages.len() <= MESSAGES_MAX && objects.len() <= OBJECTS_MAX);
                 }

@@ -1,8 +1,9 @@
-//! A guest on its way from one node to another, while its deputy stays.
+//! Messages for moving a guest between nodes while its deputy stays in place.
 //!
-//! The source stops it ([`Node::depart`](crate::control::Node::depart)) and says what it is; home puts in what only home knows, and the target makes a process that is the
-//! same ([`Node::arrive`](crate::control::Node::arrive)). What is in its memory follows in pieces, which are frames of their own
-//! ([`Kind::Memory`](crate::frame::Kind::Memory)): marshalling them would copy them several times.
+//! The source stops the guest and describes its state ([`Node::depart`](crate::control::Node::depart)), home
+//! fills in the parts that only it knows, and the target creates an identical process
+//! ([`Node::arrive`](crate::control::Node::arrive)). Memory follows in chunks, sent as separate frames
+//! ([`Kind::Memory`](crate::frame::Kind::Memory)) because marshalling would copy them several times.
 
 use std::time::Duration;
 
@@ -10,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{Inherited, Spawn, plain_error};
 
-/// Why a guest cannot be moved, for its user.
+/// The user-facing reason that a guest cannot be moved.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct Refusal {
     pub why: String,
-    /// The guest is in the middle of something, such as making a process: it may be movable in a moment.
+    /// The guest is in a transient state, such as forking, and may be movable shortly.
     pub is_temporary: bool,
 }
 
 impl Refusal {
-    /// One that lasts.
+    /// Creates a permanent refusal.
     pub fn new(why: impl Into<String>) -> Self {
         Self {
             why: why.into(),
@@ -28,7 +29,7 @@ impl Refusal {
         }
     }
 
-    /// One after which trying again is worth it.
+    /// Creates a temporary refusal, after which a retry may succeed.
     pub fn temporary(why: impl Into<String>) -> Self {
         Self {
             why: why.into(),
@@ -61,50 +62,53 @@ impl From<std::io::Error> for Refusal {
     }
 }
 
-/// Most bytes of memory that go in one piece. Several of them fit into what a link lets wait, so that it never runs dry.
+/// Maximum size of a memory chunk. Several chunks fit in a link's send queue, which keeps the link busy.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Most bytes of a frame with a piece: it also says where the pages belong.
+/// Maximum size of a memory frame: one chunk plus the addresses of its pages.
 pub const FRAME_BYTES_MAX: usize = PIECE_BYTES_MAX + (16 << 10);
 
-/// Pieces that are on their way at a time, at most.
+/// Maximum number of memory chunks in flight.
 pub const PIECES_MAX: usize = 32;
 
-/// A guest's connection to a mailbox, as its nodes know it.
+/// Node-side state of a guest's connection to a mailbox.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailConnection {
     pub handle: u64,
-    /// `NAME/ROLE`.
+    /// The mailbox endpoint, as `NAME/ROLE`.
     pub place: String,
     /// How many messages the guest has written and read.
     pub written: u64,
     pub read: u64,
-    /// Calls on it wait; reads for so long (`SO_RCVTIMEO`).
+    /// Whether the socket is blocking (`waits`), and its `SO_RCVTIMEO` (`limit`).
     pub waits: bool,
     pub limit: Option<Duration>,
 }
 
-/// Everything of a guest but the contents of its memory.
+/// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {
-    /// Its pid, descriptors, umask and limits. The working directory and the ids are home's to fill in; program, arguments and environment are in the memory.
+    /// The guest's pid, descriptors, umask and limits. Home fills in the working directory and ids; the
+    /// program, arguments and environment are part of the memory.
     pub spawn: Spawn,
     /// Descriptors that are closed on `execve`.
     pub closed_on_execve: Vec<u32>,
-    /// Files of home's tree that it has mapped, in the image's order ([`Inherited::File`]).
+    /// Files in home's tree that the guest has mapped, in image order ([`Inherited::File`]).
     pub mapped: Vec<Inherited>,
     /// From the source: its own pid if it may share memory, so that [`Node::shared`](crate::control::Node::shared) has to follow. For the
     /// target: the members of its group that were created before it.
     pub sharers: Vec<u32>,
-    /// Descriptors of files on which it may have record locks, which end when one of them is closed.
+    /// Descriptors of files on which the guest may hold record locks. Closing such a descriptor releases the
+    /// locks.
     pub locked: Vec<u32>,
-    /// What home's kernel looks at of its disposition of `SIGCHLD`: whether it is ignored, and its flags.
+    /// The parts of the guest's `SIGCHLD` disposition that matter to home's kernel: whether it is ignored,
+    /// and its flags.
     pub of_children: (bool, u32),
-    /// It may want to hear when its parent ends.
+    /// The guest may have requested a parent-death signal.
     pub death_signal: bool,
-    /// Its connections to mailboxes, whose messages need not pass home.
+    /// The guest's mailbox connections, whose messages can bypass home.
     pub mailboxes: Vec<MailConnection>,
-    /// Threads and mappings, as `afield-image` has them.
+    /// Threads and mappings, in the format of `afield-image`.
     #[serde(with = "serde_bytes")]
     pub image: Vec<u8>,
 }

@@ -1,8 +1,9 @@
-//! Packets of a local socket, carried over a stream to another machine.
+//! Tunnels a local socket's packets over a stream to another machine.
 //!
-//! Each packet goes behind its length (four bytes, little-endian). A length of zero is a ping, which both ends send when there is nothing else to send: a connection on
-//! which nothing comes for some time is over. So whoever holds something through it, and whoever has given it, both notice; the holder first, if it
-//! is told the shorter time.
+//! Each packet is prefixed with its length (four bytes, little-endian). A zero length is a ping, which both
+//! ends send when idle; a connection that stays silent for too long is dropped. So both a lock holder and the
+//! authority that granted the lock detect a failure, and the holder, with the shorter timeout, detects it
+//! first.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,22 +17,23 @@ use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
 use crate::byte_stream::ByteStream;
 
-/// Most bytes of a packet.
+/// Maximum packet size in bytes.
 pub const PACKET_BYTES_MAX: usize = 1 << 20;
 
 /// Time between pings.
 const PING_PERIOD: Duration = Duration::from_secs(1);
 
-/// The holder's end gives up when nothing has come for so long.
+/// Silence after which a lock holder drops the connection.
 pub const HOLDER_SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// The authority's end does. Until then the holder has had the time to end what it did under a lock.
+/// Silence after which the lock authority drops the connection. Leaves the holder time to stop the work it
+/// was doing under a lock.
 pub const AUTHORITY_SILENCE_MAX: Duration = Duration::from_secs(12);
 
-/// Carries packets both ways until either end is over, and ends the other.
+/// Forwards packets in both directions until either side closes, then closes the other.
 ///
-/// Whoever holds a lock through a connection that is lost has to end what it does under that first. So the authority is not told of the end before it would have given up itself,
-/// unless the holder's process ends earlier.
+/// A lock holder that loses its connection must stop its work before the lock is released. So the stream is
+/// not shut down before the authority would have timed out anyway, unless the holder's process exits earlier.
 pub fn carry(stream: &Arc<dyn ByteStream>, socket: OwnedFd, silence_max: Duration) -> io::Result<()> {
     let (socket, is_lost) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
     let (sending, from, lost) = (Arc::clone(stream), Arc::clone(&socket), Arc::clone(&is_lost));
@@ -60,7 +62,7 @@ pub fn carry(stream: &Arc<dyn ByteStream>, socket: OwnedFd, silence_max: Duratio
     received
 }
 
-/// Sends what the socket has, until its end.
+/// Forwards packets from the socket to the stream until the socket is closed.
 fn send_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Duration) -> io::Result<()> {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     loop {
@@ -80,7 +82,7 @@ fn send_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Duration
     }
 }
 
-/// Sends bytes; fails if the other side takes none for too long.
+/// Sends all of `bytes`. Fails if the peer accepts nothing for `silence_max`.
 pub fn send_all(stream: &dyn ByteStream, mut bytes: &[u8], silence_max: Duration) -> io::Result<()> {
     let mut until = Instant::now() + silence_max;
     loop {
@@ -105,7 +107,7 @@ pub fn send_all(stream: &dyn ByteStream, mut bytes: &[u8], silence_max: Duration
     }
 }
 
-/// Waits until the other side has hung up, whatever it still says.
+/// Discards input until the peer hangs up, for at most `time_max`.
 pub fn await_end(stream: &dyn ByteStream, time_max: Duration) -> io::Result<()> {
     let until = Instant::now() + time_max;
     loop {
@@ -121,7 +123,7 @@ pub fn await_end(stream: &dyn ByteStream, time_max: Duration) -> io::Result<()> 
     }
 }
 
-/// Gives the socket what comes, until the end or silence.
+/// Forwards packets from the stream to the socket until end of stream or timeout.
 fn receive_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Duration) -> io::Result<()> {
     let mut packet = Vec::new();
     loop {
@@ -148,7 +150,7 @@ fn receive_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Durat
     }
 }
 
-/// False at the end of the stream.
+/// Fills `buffer`. Returns false at end of stream.
 fn receive_all(stream: &dyn ByteStream, mut buffer: &mut [u8], silence_max: Duration) -> io::Result<bool> {
     while !buffer.is_empty() {
         match stream.read(buffer, false) {
@@ -165,7 +167,7 @@ fn receive_all(stream: &dyn ByteStream, mut buffer: &mut [u8], silence_max: Dura
     Ok(true)
 }
 
-/// False if nothing has happened in time.
+/// Polls a descriptor. Returns false on timeout.
 fn wait(descriptor: &impl AsFd, flags: PollFlags, time_max: Duration) -> io::Result<bool> {
     let limit = Timespec {
         tv_sec: time_max.as_secs() as i64,
@@ -222,7 +224,7 @@ mod tests {
             carrier.join().unwrap().unwrap();
         }
 
-        // Somebody who neither speaks nor hangs up.
+        // A peer that neither sends nor hangs up.
         let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let _silent = listener.accept().unwrap().0;
         let stream: Arc<dyn ByteStream> = Arc::new(Plain::new(near).unwrap());

@@ -1,18 +1,18 @@
-//! What goes before and after frames: what a writer finds out at the very moment at which a frame gets its place in the link's
-//! order, so that nothing can slip in between.
+//! Extra frames sent immediately before or after a frame. The writer generates them at the moment the frame
+//! is sequenced, so that nothing can come in between.
 
 use std::fmt;
 
 use crate::frame::Kind;
 
-/// Payloads of the frames that go ahead of one; what is empty does not go.
+/// Payloads of the frames to send before a frame. Empty payloads are skipped.
 #[derive(Debug, Default)]
 pub struct News {
-    /// Of an [`Invalidate`](Kind::Invalidate) frame.
+    /// Payload of an [`Invalidate`](Kind::Invalidate) frame.
     pub changes: Vec<u8>,
-    /// Of a [`Streams`](Kind::Streams) frame.
+    /// Payload of a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// Of a [`Passed`](Kind::Passed) frame.
+    /// Payload of a [`Passed`](Kind::Passed) frame.
     pub passed: Vec<u8>,
 }
 
@@ -29,26 +29,27 @@ impl News {
     }
 }
 
-/// Asked before each frame, where frames get their order. It must not write to any link, and should be quick.
+/// Hook called before each frame, under the lock that orders frames. It must not write to any link and should
+/// be quick.
 pub trait Piggyback: Send + Sync + fmt::Debug {
-    /// Adds what goes first. `about` is the file whose contents the frame has, if it has any: what its receiver gets of one file must not
-    /// undo what he got before.
+    /// Adds the payloads to send before the frame. `about` is the file whose contents the frame carries, if
+    /// any: data for a file must not undo what the receiver got for it earlier.
     fn piggyback(&self, about: Option<u64>, news: &mut News);
 }
 
-/// Asked right after a frame got its place: appends the payload of an [`Invalidate`](crate::frame::Kind::Invalidate) frame
-/// that follows at once; nothing if none is to.
+/// Callback invoked right after a frame is sequenced. Any bytes it appends are sent in an
+/// [`Invalidate`](crate::frame::Kind::Invalidate) frame that follows immediately.
 pub type Trailer<'a> = dyn FnMut(&mut Vec<u8>) + 'a;
 
-/// What a frame that something follows is.
+/// Context for a reply frame that may be followed by an invalidation.
 pub struct Answer<'a> {
-    /// The file whose contents it has, for [`Piggyback::piggyback`].
+    /// The file whose contents the frame carries, passed to [`Piggyback::piggyback`].
     pub about: Option<u64>,
-    /// What follows.
+    /// Produces the invalidation that follows the frame.
     pub trailer: &'a mut Trailer<'a>,
 }
 
-/// Both, for one frame.
+/// The hooks that run before and after one frame.
 pub(crate) struct Around<'a> {
     pub piggyback: Option<&'a dyn Piggyback>,
     pub answer: Option<Answer<'a>>,
@@ -65,7 +66,7 @@ impl Around<'_> {
         news
     }
 
-    /// What follows, if anything.
+    /// Returns the invalidation payload to send after the frame, if any.
     pub fn after(&mut self) -> Option<Vec<u8>> {
         let mut payload = Vec::new();
         (self.answer.as_mut()?.trailer)(&mut payload);

@@ -1,61 +1,62 @@
-//! What a change has left, behind home's reply to the request that made it: payload of a [`Kind::FileReply`](crate::frame::Kind::FileReply)
-//! beyond the length that the reply itself has. Who has made a directory's entry or closed a file that was written asks for attributes
-//! next; so home says them at once.
+//! Post-operation attributes, appended to home's reply to a modifying request. They occupy the
+//! [`Kind::FileReply`](crate::frame::Kind::FileReply) payload beyond the FUSE reply's own length. Creating a
+//! directory entry or closing a written file is followed by an attribute request, so home sends the
+//! attributes right away.
 //!
-//! A list of at most [`AFTER_MAX`] records. What they say was so when the request had been executed, and holds until home says otherwise,
-//! as [`invalidation`](crate::invalidation) has it, or the node itself changes something.
+//! The format is a list of at most [`AFTER_MAX`] records. They describe the state just after the request, and
+//! are valid until home sends an [`invalidation`](crate::invalidation) or the node itself makes a change.
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
-//! | 0..8 | node | of whom |
+//! | 0..8 | node | inode id |
 //! | 8..12 | flags | [`NAMES`], [`PLAIN`], [`EMPTY`], [`BORN`], [`WRITABLE`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
-//! | 24.. | attributes | as FUSE has them |
+//! | 24.. | attributes | in FUSE format |
 
 use afield_abi::fuse::Attributes;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Most records behind one reply.
+/// Maximum number of post-operation records after one reply.
 pub const AFTER_MAX: usize = 3;
 
-/// It is a directory, and home says when names in it come to mean something else: one that was removed is none.
+/// Flag: the inode is a directory whose entries home watches, so a removed name can be cached as negative.
 pub const NAMES: u32 = 1;
 
-/// It is a file without capabilities (`security.capability`).
+/// Flag: the file has no capabilities (`security.capability`).
 pub const PLAIN: u32 = 2;
 
-/// It is a directory with no name in it, and home says when there is one.
+/// Flag: the directory is empty, and home sends an invalidation when an entry appears.
 pub const EMPTY: u32 = 4;
 
-/// Its time of birth is known.
+/// Flag: the birth time is known.
 pub const BORN: u32 = 8;
 
-/// It is a directory that may be written to, as the request has asked, and home says when that is no longer so.
+/// Flag: the directory is writable, as the request asked, and home sends an invalidation when that changes.
 pub const WRITABLE: u32 = 16;
 
-/// What is left of one node.
+/// Post-operation attributes of one inode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct After {
-    /// Home's number of it.
+    /// Home's inode id.
     pub node: u64,
-    /// [`NAMES`], [`PLAIN`], [`EMPTY`], [`BORN`], [`WRITABLE`].
+    /// Any of [`NAMES`], [`PLAIN`], [`EMPTY`], [`BORN`] and [`WRITABLE`].
     pub flags: u32,
     /// Nanoseconds of `birth`, or zero.
     pub birth_nanoseconds: u32,
-    /// When it was made, in seconds, or zero.
+    /// Birth time in seconds, or zero if unknown.
     pub birth: i64,
-    /// What it is now.
+    /// The inode's attributes after the operation.
     pub attributes: Attributes,
 }
 
-/// The records, of all of `bytes`.
+/// Decodes all of `bytes` as post-operation records.
 ///
 /// # Errors
-/// It is nothing that a home says.
+/// The records are malformed or too many.
 pub fn decode(bytes: &[u8]) -> Result<Vec<After>, WireError> {
     const MALFORMED: WireError = WireError::Malformed("aftermath");
     if !bytes.len().is_multiple_of(size_of::<After>()) || bytes.len() > AFTER_MAX * size_of::<After>() {

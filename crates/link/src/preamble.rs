@@ -1,17 +1,17 @@
-//! The first bytes of every connection between machines, in clear: enough for a node to find the process that the
-//! connection is for, or to say in words why there is none.
+//! The cleartext start of every connection between machines. It lets a node route the connection to the right
+//! process, or explain why it cannot.
 //!
-//! Home writes a [`Preamble`] of [`PREAMBLE_BYTES`]:
+//! Home sends a [`Preamble`] of [`PREAMBLE_BYTES`]:
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | magic | `afield\r\n` |
 //! | 8..12 | protocol | [`PROTOCOL`], little-endian |
-//! | 12..28 | session | public id of the session to resume; zero for a new one; all ones for the hub that homes share there |
+//! | 12..28 | session | public id of the session to resume; zero for a new one; all ones for the node's shared coordination hub |
 //!
-//! The node answers with an [`Answer`]: the same magic, its protocol, one byte ([`Answer::Go`] or a refusal), one byte of
-//! length, and so many bytes of words. Nothing here is secret or trusted: the id only says whom to ask; the right to the
-//! session is proved later, inside the encrypted stream.
+//! The node replies with an [`Answer`]: the same magic, its protocol version, a status byte ([`Answer::Go`]
+//! or a refusal), a length byte, and a message of that length. Nothing here is secret or trusted: the id is
+//! only for routing, and access to the session is authenticated later, inside the encrypted stream.
 
 use std::io::{self, Read, Write};
 
@@ -22,20 +22,20 @@ use crate::PROTOCOL;
 
 const MAGIC: [u8; 8] = *b"afield\r\n";
 
-/// Bytes of a [`Preamble`].
+/// Size of an encoded [`Preamble`] in bytes.
 pub const PREAMBLE_BYTES: usize = 28;
 
 const ANSWER_HEAD_BYTES: usize = 14;
 
-/// Names a session in clear; all zero names none.
+/// A session's public id, sent in cleartext. All zeros means no session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct SessionId(pub [u8; 16]);
 
 impl SessionId {
-    /// Asks for the node's shared hub in place of a session: see [`packets`](crate::packets).
+    /// Selects the node's shared coordination hub instead of a session; see [`packets`](crate::packets).
     pub const HUB: Self = Self([0xff; 16]);
 
-    /// One that nobody has had before.
+    /// Generates a random session id.
     pub fn random() -> io::Result<Self> {
         let mut bytes = [0; 16];
         SystemRandom::new()
@@ -44,7 +44,7 @@ impl SessionId {
         Ok(Self(bytes))
     }
 
-    /// True for the id that asks for a new session.
+    /// Returns true for the all-zero id, which requests a new session.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
@@ -56,47 +56,47 @@ impl std::fmt::Debug for SessionId {
     }
 }
 
-/// What home says first.
+/// The first message that home sends on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preamble {
-    /// The protocol it speaks.
+    /// Home's protocol version.
     pub protocol: u32,
-    /// The session it resumes; none for a new one.
+    /// The session to resume; all zeros for a new session.
     pub session: SessionId,
 }
 
-/// What the node answers.
+/// The node's reply to a preamble.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Go on: what follows is the encrypted stream.
+    /// The connection is accepted; the encrypted stream follows.
     Go,
-    /// Never, for this reason.
+    /// The connection is refused permanently, for the given reason.
     Refused(String),
-    /// There is no such session (any more).
+    /// The session does not exist or has ended.
     Unknown,
 }
 
-/// Why the first bytes of a connection are not as they should be.
+/// Error from the preamble exchange.
 #[derive(Debug, Error)]
 pub enum PreambleError {
     /// The connection ended or failed.
     #[error("{0}")]
     Io(io::Error),
-    /// Nothing came for too long.
+    /// The exchange timed out.
     #[error("timed out waiting for its preamble")]
     Timeout,
-    /// The peer is something else.
+    /// The peer did not send a valid afield preamble or reply.
     #[error("the other side is not afield, or is too old to resume links")]
     Strange,
-    /// Other protocol.
+    /// The peer uses a different protocol version.
     #[error("the other side speaks protocol {theirs}, this one {PROTOCOL}")]
     Version {
-        /// The peer's.
+        /// The peer's protocol version.
         theirs: u32,
-        /// In its words, if it said any.
+        /// The peer's message, possibly empty.
         words: String,
     },
-    /// The node does not want to.
+    /// The node refused the connection.
     #[error("{0}")]
     Refused(String),
     /// The node has no such session.
@@ -107,7 +107,7 @@ pub enum PreambleError {
 impl From<io::Error> for PreambleError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            // A socket's time-out is told as the former.
+            // A socket timeout is reported as `WouldBlock`.
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Self::Timeout,
             _ => Self::Io(error),
         }
@@ -115,7 +115,7 @@ impl From<io::Error> for PreambleError {
 }
 
 impl Preamble {
-    /// For a session of this program's protocol.
+    /// Creates a preamble for `session` with this build's protocol version.
     pub fn new(session: SessionId) -> Self {
         Self {
             protocol: PROTOCOL,
@@ -123,7 +123,7 @@ impl Preamble {
         }
     }
 
-    /// As it is on the wire.
+    /// Encodes the preamble in wire format.
     pub fn encode(&self) -> [u8; PREAMBLE_BYTES] {
         let mut bytes = [0; PREAMBLE_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
@@ -132,7 +132,7 @@ impl Preamble {
         bytes
     }
 
-    /// From what a peer has sent; any protocol is well-formed.
+    /// Decodes a peer's preamble. The protocol version is not checked.
     pub fn decode(bytes: &[u8; PREAMBLE_BYTES]) -> Result<Self, PreambleError> {
         let (magic, rest) = bytes.split_at(8);
         if magic != MAGIC {
@@ -147,7 +147,7 @@ impl Preamble {
 }
 
 impl Answer {
-    /// As it is on the wire. Words are cut to 255 bytes.
+    /// Encodes the reply in wire format. The message is truncated to 255 bytes.
     pub fn encode(&self) -> Vec<u8> {
         let (status, words) = match self {
             Self::Go => (0, ""),
@@ -163,20 +163,20 @@ impl Answer {
         bytes
     }
 
-    /// Sends it.
+    /// Writes the encoded reply to `stream`.
     pub fn write(&self, stream: &mut impl Write) -> io::Result<()> {
         stream.write_all(&self.encode())
     }
 }
 
-/// The first 255 bytes, or a few less so that no letter is cut.
+/// Truncates a string to at most 255 bytes, at a character boundary.
 fn cut(words: &str) -> &str {
     let end = (0..=words.len().min(255)).rfind(|&end| words.is_char_boundary(end));
     &words[..end.unwrap_or(0)]
 }
 
-/// Says whom the connection is for, and takes the node's answer; `Ok` if it is [`Answer::Go`]. Takes not a byte more than
-/// that from the stream, which should have a time-out.
+/// Sends the preamble for `session` and reads the node's reply; returns `Ok` for [`Answer::Go`]. Never reads
+/// past the reply. `stream` should have a timeout.
 pub fn ask(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), PreambleError> {
     stream.write_all(&Preamble::new(session).encode())?;
     let mut head = [0; ANSWER_HEAD_BYTES];
@@ -187,7 +187,7 @@ pub fn ask(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), P
     let theirs = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
     let mut words = vec![0; usize::from(head[13])];
     stream.read_exact(&mut words)?;
-    // They are shown to the user as they are.
+    // Strip control characters, since the message is shown to the user.
     let words: String = String::from_utf8_lossy(&words)
         .chars()
         .filter(|letter| !letter.is_control())

@@ -1,108 +1,109 @@
-//! What home answers before it is asked: payload of [`Kind::Early`](crate::frame::Kind::Early).
+//! Replies that home sends before the request: the payload of [`Kind::Early`](crate::frame::Kind::Early).
 //!
-//! A list of items. An answer is what home would say to that question now, asked by a guest that has the service's own rights; it
-//! counts as given: a found node as looked up once, an open file as open. The node uses it once, or gives it back. It holds until
-//! home says otherwise, as [`invalidation`](crate::invalidation) has it, or the node itself changes something of what it is about.
+//! The payload is a list of items. Each reply is the one home would give now to a guest with the file
+//! service's own credentials, and has the same effects: a found inode counts as looked up once, an opened
+//! file as open. The node either uses a reply once or releases it. A reply is valid until home sends an
+//! [`invalidation`](crate::invalidation) or the node itself modifies the object concerned.
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
-//! | 0 | tag | the question, or 5: pieces, 6: a listing |
-//! | 1..9 | node | whom it is about |
-//! | 9..13 | number | of an open: 1 if to execute, 2 if a directory; of access: what is asked; of pieces: the first; of a listing: 1 if it has attributes |
-//! | 13..17 | errno | 0: there is a body; of pieces: the one after the last |
-//! | 17..19 | name | bytes of the name that follows |
-//! | 19..23 | body | bytes of the reply's body that follow |
+//! | 0 | tag | the request type, or 5: chunk range, 6: listing |
+//! | 1..9 | node | inode id |
+//! | 9..13 | number | open: 1 for execution, 2 for a directory; access: the mask; chunk range: its start; listing: 1 if it has attributes |
+//! | 13..17 | errno | 0 if there is a body; chunk range: its exclusive end |
+//! | 17..19 | name | length of the name that follows |
+//! | 19..23 | body | length of the reply body that follows |
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Longest name of a directory's entry or of an attribute.
+/// Maximum name length of a directory entry or extended attribute.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Largest number of an error.
 const ERRNO_MAX: u32 = 4095;
 
-/// Largest piece number that may be told: of files with more, home tells nothing behind that.
+/// Upper bound on chunk indices in prefetch hints. Home sends no hints for later parts of a file.
 pub const PIECE_MAX: u32 = 1 << 16;
 
-/// What is answered.
+/// The request that a prefetched reply answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Question<'a> {
-    /// What a name in a directory is: an entry, perhaps of nothing.
+    /// Lookup of a name in a directory. The resulting entry may be negative.
     Name {
-        /// The directory.
+        /// The directory's inode id.
         directory: u64,
-        /// The name.
+        /// The name to look up.
         name: &'a [u8],
     },
-    /// Where a symbolic link leads to.
+    /// A `readlink` request.
     Link {
-        /// The link.
+        /// The symbolic link's inode id.
         node: u64,
     },
-    /// Opening to read.
+    /// A read-only open.
     Open {
-        /// The file or directory.
+        /// The inode id of the file or directory.
         node: u64,
-        /// In order to execute it.
+        /// The file is opened for execution.
         executes: bool,
-        /// It is a directory's listing.
+        /// A directory is opened for listing.
         directory: bool,
     },
-    /// Whether it may be read or executed.
+    /// A check for read or execute permission.
     Access {
-        /// The file or directory.
+        /// The inode id of the file or directory.
         node: u64,
-        /// `R_OK`, `X_OK`.
+        /// The permissions to check (`R_OK`, `X_OK`).
         mask: u32,
     },
-    /// What `statx` shows of it; the body is without the zeros at its end.
+    /// A `statx` request. Trailing zeros are omitted from the reply body.
     Status {
-        /// The file or directory.
+        /// The inode id of the file or directory.
         node: u64,
     },
-    /// Its attributes.
+    /// A `GETATTR` request.
     Attributes {
-        /// The file or directory.
+        /// The inode id of the file or directory.
         node: u64,
     },
-    /// An extended attribute that is not there.
+    /// A request for an extended attribute that does not exist.
     Extended {
-        /// The file or directory.
+        /// The inode id of the file or directory.
         node: u64,
-        /// The attribute.
+        /// The name of the extended attribute.
         name: &'a [u8],
     },
 }
 
-/// One item.
+/// One item of a prefetch payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Item<'a> {
-    /// An answer.
+    /// A prefetched reply.
     Answer {
-        /// To this.
+        /// The anticipated request.
         question: Question<'a>,
-        /// A positive errno, or the body of the reply.
+        /// The reply body, or a positive errno.
         result: Result<&'a [u8], i32>,
     },
-    /// All names in a directory; the kernel may rely on there being no others.
+    /// A complete directory listing; the kernel may assume that no other names exist.
     Listing {
-        /// The directory.
+        /// The directory's inode id.
         node: u64,
-        /// Entries have nodes, each looked up once, where they can be relied on. Otherwise they are names only.
+        /// If true, cacheable entries include their inode, which counts as looked up once. If false, entries
+        /// are names only.
         full: bool,
-        /// As in replies to `READDIRPLUS`.
+        /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],
     },
-    /// Pieces of a file's contents that will be read, as it seems; the file is one that has been answered to be open.
+    /// A range of chunks that are likely to be read, in a file for which an open reply has been sent.
     Pieces {
-        /// The file.
+        /// The file's inode id.
         node: u64,
-        /// The first.
+        /// Index of the first chunk.
         first: u32,
-        /// The one after the last.
+        /// Index one past the last chunk.
         end: u32,
     },
 }
@@ -128,7 +129,7 @@ const TAG_LISTING: u8 = 6;
 const TAG_STATUS: u8 = 7;
 const TAG_ATTRIBUTES: u8 = 8;
 
-/// Appends an item to a payload. Names must not be longer than Linux has them.
+/// Appends an item to a payload. Names must not exceed Linux's length limit.
 pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
     let (tag, node, number, errno, name, body) = match *item {
         Item::Pieces { node, first, end } => (TAG_PIECES, node, first, end, &[][..], &[][..]),
@@ -167,10 +168,10 @@ pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
     payload.extend_from_slice(body);
 }
 
-/// The items of a payload.
+/// Decodes the items of a prefetch payload.
 ///
 /// # Errors
-/// It is none that a home says.
+/// The payload is malformed.
 pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
     let malformed = || WireError::Malformed("prefetched reply");
     let mut items = Vec::new();
@@ -291,7 +292,7 @@ mod tests {
         }
         assert_eq!(decode(&payload).unwrap(), items);
         for length in 0..payload.len() {
-            // Cut anywhere, it is refused or is a shorter list.
+            // A truncated payload is rejected or decodes to a shorter list.
             assert!(decode(&payload[..length]).is_ok_and(|some| some.len() < items.len()) || length > 0);
         }
     }
@@ -311,7 +312,7 @@ mod tests {
         for (first, end) in [(1, 1), (2, 1), (0, PIECE_MAX + 1)] {
             assert!(said(Item::Pieces { node: 1, first, end }));
         }
-        // A body beside an error, a name where none belongs, a tag that is none.
+        // An error with a body, an unexpected name, an unknown tag.
         for (at, value) in [(13, 1), (17, 1), (0, 9)] {
             let mut payload = Vec::new();
             append(&mut payload, &answer(Question::Link { node: 1 }, Ok(b"target")));

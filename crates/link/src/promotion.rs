@@ -1,4 +1,5 @@
-//! Objects of a node's own that become home's, because a guest passes one to a process at home that is no guest.
+//! Descriptions of node-local kernel objects that are transferred to home because a guest passes them to an
+//! ordinary process there.
 
 use serde::{Deserialize, Serialize};
 use zerocopy::little_endian::{U32, U64};
@@ -7,29 +8,29 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use crate::frame::PAYLOAD_BYTES_MAX;
 use crate::wire::{WireError, split};
 
-/// What home is to make.
+/// The type of kernel object to create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Kind {
-    /// A pipe: `ends` are the one that is read and the one that is written, `value` is its capacity; what is in it follows in
-    /// [pieces](pieces).
+    /// A pipe. `ends` are the read and write ends, and `value` is the capacity. The buffered data follows in
+    /// [chunks](pieces).
     Pipe = 1,
-    /// An event counter (`eventfd`): of `ends` the first, `value` is the count, and its flags may have `EFD_SEMAPHORE`.
+    /// An `eventfd`, in `ends[0]`. `value` is the count, and the flags may include `EFD_SEMAPHORE`.
     Counter = 2,
-    /// An empty memory file that can be sealed: of `ends` the first; its name follows.
+    /// An empty, sealable memfd, in `ends[0]`. Its name follows.
     Memory = 3,
     /// A pair of UNIX sockets: `value` is their type (`SOCK_*`), and a [`Pair`] follows.
     Pair = 4,
-    /// A timer (`timerfd`): of `ends` the first; a [`Timer`] follows.
+    /// A `timerfd`, in `ends[0]`. A [`Timer`] follows.
     Timer = 5,
-    /// A signal descriptor (`signalfd`): of `ends` the first; `value` is the set of its signals.
+    /// A `signalfd`, in `ends[0]`. `value` is its signal mask.
     Signals = 6,
-    /// An `epoll` instance: of `ends` the first; a list of [`Watched`] follows.
+    /// An `epoll` instance, in `ends[0]`. A list of [`Watched`] follows.
     Watches = 7,
 }
 
 impl Kind {
-    /// Reads the wire's number.
+    /// Converts from the wire value; returns `None` if it is unknown.
     pub fn from_wire(value: u32) -> Option<Self> {
         Some(match value {
             1 => Self::Pipe,
@@ -44,82 +45,84 @@ impl Kind {
     }
 }
 
-/// Head of the data of a [`HandleOp::Make`](crate::wire::HandleOp::Make).
+/// Header of the data in a [`HandleOp::Make`](crate::wire::HandleOp::Make) request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Making {
-    /// A [`Kind`].
+    /// The object type, a [`Kind`].
     pub kind: U32,
     /// Open-file flags of each end.
     pub flags: [U32; 2],
-    /// Zero.
+    /// Padding; always zero.
     pub padding: U32,
-    /// The handles that the ends are to have; 0 for one that nobody has.
+    /// The handle to assign to each end; 0 for a closed end.
     pub ends: [U64; 2],
-    /// See [`Kind`].
+    /// A type-specific value; see [`Kind`].
     pub value: U64,
 }
 
 /// The ends of a [`Kind::Pair`], in the order of [`Making::ends`].
 pub type Pair = [PairEnd; 2];
 
-/// What one end of a pair of sockets is to be like.
+/// The state of one end of a socket pair.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PairEnd {
-    /// What waits to be read: of a stream in one piece, otherwise as messages, which can be empty.
+    /// Unread data: a single chunk for a stream socket, otherwise one per message, possibly empty.
     pub waiting: Vec<Vec<u8>>,
     /// Directions that are shut down: [`SHUT_READING`], [`SHUT_WRITING`].
     pub shut: u8,
-    /// The other end was closed before all was read there, and the next call on this one is to fail for that.
+    /// The peer was closed with unread data, so the next call on this end must fail.
     pub broken: bool,
-    /// Those of [`OPTIONS`](crate::sys::options::OPTIONS) in which it differs from a new socket.
+    /// The socket [`OPTIONS`](crate::sys::options::OPTIONS) that differ from their defaults, with their
+    /// values.
     pub options: Vec<(i32, Vec<u8>)>,
 }
 
-/// What a [`Kind::Watches`] watches.
+/// An entry in the interest list of an epoll instance ([`Kind::Watches`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watched {
-    /// The home object.
+    /// The handle of the watched home object.
     pub handle: u64,
-    /// For what (`EPOLL*`).
+    /// The requested events (`EPOLL*`).
     pub events: u32,
-    /// What is told with it.
+    /// The user data returned with each event.
     pub data: u64,
 }
 
-/// How a [`Kind::Timer`] is set.
+/// The state of a [`Kind::Timer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timer {
-    /// `CLOCK_*`.
+    /// The timer's clock (`CLOCK_*`).
     pub clock: i32,
-    /// How often it has expired since it was read.
+    /// Number of expirations since the timer was last read.
     pub expired: u64,
-    /// In how many nanoseconds it expires next; 0: not any more.
+    /// Nanoseconds until the next expiration; 0 if the timer is disarmed.
     pub next_ns: u64,
-    /// Nanoseconds from then on; 0: that is the last time.
+    /// The timer's period in nanoseconds; 0 for a one-shot timer.
     pub interval_ns: u64,
     /// `TFD_TIMER_CANCEL_ON_SET`
     pub cancel_on_set: bool,
 }
 
-/// Nothing more can be received.
+/// The socket is shut down for reading.
 pub const SHUT_READING: u8 = 1;
-/// Nothing more can be sent.
+/// The socket is shut down for writing.
 pub const SHUT_WRITING: u8 = 2;
 
-/// Most bytes of a memory file's name: the kernel takes no longer ones.
+/// Maximum length of a memfd name that the kernel accepts.
 pub const NAME_BYTES_MAX: usize = 249;
 
-/// Most bytes of what is in a pipe or a pair of sockets, so that they and their lengths fit a frame.
+/// Maximum amount of buffered data in a pipe or socket pair, so that it fits in a frame with its length
+/// prefixes.
 pub const CONTENTS_BYTES_MAX: usize = PAYLOAD_BYTES_MAX / 2;
 
-/// Appends a piece of what is in a pipe.
+/// Appends a length-prefixed chunk of a pipe's buffered data.
 pub fn encode_piece(payload: &mut Vec<u8>, piece: &[u8]) {
     payload.extend_from_slice(&(piece.len() as u32).to_le_bytes());
     payload.extend_from_slice(piece);
 }
 
-/// What is in a pipe, in the pieces in which it was written if it keeps them apart.
+/// Decodes a pipe's buffered data. For a packet-mode pipe, the chunks preserve write boundaries.
 pub fn pieces(mut rest: &[u8]) -> Result<Vec<&[u8]>, WireError> {
     const WHAT: &str = "contents of a pipe";
     let mut pieces = Vec::new();

@@ -1,7 +1,9 @@
-//! A link's two halves: over a socketpair, which carries frames as they are, or over a [`Carrier`] between machines.
+//! The reading and writing halves of a link, over a socketpair that carries frames directly or over a
+//! [`Carrier`] between machines.
 //!
-//! Any thread may write (whole frames, under a lock); one thread at a time reads. The rule that keeps two peers from waiting on each other's full buffers: *a node's reader never writes to
-//! the link*, so that home can always get rid of what it has.
+//! Any thread may write whole frames, under a lock; one thread at a time reads. To keep the peers from
+//! deadlocking on full buffers, *a node's reader never writes to the link*, so home's writes can always make
+//! progress.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::Shutdown;
@@ -23,37 +25,37 @@ use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Head, Kind};
 use crate::piggyback::{Answer, Around, Piggyback};
 use crate::resume::{Class, ProtocolError};
 
-/// Why the link is of no more use.
+/// An error that makes a link unusable.
 #[derive(Debug, Error)]
 pub enum LinkError {
-    /// The peer closed it.
+    /// The peer closed the link.
     #[error("the other side closed the link")]
     Closed,
-    /// No connection could be made for the grace time, or can be made any more.
+    /// The grace period expired without a connection, or reconnecting is impossible.
     #[error("{0}")]
     Dead(String),
-    /// Nothing can be sent any more. The peer may have said things before that nobody has read yet, why it ends among them: the
-    /// reading half says it when it comes to that.
+    /// The link can no longer send. Frames from the peer may still be unread, including its reason for
+    /// closing; the reading half delivers them before reporting the end.
     #[error("the link is closed")]
     Unsendable,
     /// The transport failed.
     #[error("link: {0}")]
     Io(#[from] io::Error),
-    /// The peer does not keep to the transport's protocol.
+    /// The peer violated the transport protocol.
     #[error("link: {0}")]
     Protocol(#[from] ProtocolError),
-    /// The peer does not speak the protocol.
+    /// A frame header is invalid.
     #[error("link: {0}")]
     Frame(#[from] FrameError),
-    /// A message could not be understood.
+    /// A payload could not be decoded.
     #[error("link: {0}")]
     Wire(#[from] crate::wire::WireError),
-    /// The first message was of another kind.
+    /// The first frame was of the wrong kind.
     #[error("link: expected {expected:?}, got {got:?}")]
     Unexpected {
-        /// What the protocol says.
+        /// The kind that the protocol requires.
         expected: Kind,
-        /// What came.
+        /// The kind that was received.
         got: Kind,
     },
 }
@@ -70,25 +72,25 @@ impl From<CarrierError> for LinkError {
     }
 }
 
-/// Replies of more bytes than this may be overtaken by what is sent later.
+/// Data replies larger than this may be overtaken by later frames.
 const BULK_BYTES: usize = 16 << 10;
 
-/// A link of either kind.
+/// The transport of a link.
 #[derive(Debug)]
 pub enum Socket {
-    /// Between machines (or network namespaces).
+    /// A resumable session between machines or network namespaces.
     Carried(Carrier),
-    /// Between home and its embedded node.
+    /// A socketpair between home and its embedded node.
     Unix(UnixStream),
 }
 
-/// A socketpair's end.
+/// Reads once from a socketpair.
 fn read_some(socket: &UnixStream, bytes: &mut [u8]) -> io::Result<usize> {
     let mut socket = socket;
     socket.read(bytes)
 }
 
-/// The two halves of a link.
+/// Splits a link into its reading and writing halves.
 pub fn split(socket: Socket) -> io::Result<(Reader, Writer)> {
     let socket = Arc::new(socket);
     let reader = Reader {
@@ -117,10 +119,10 @@ pub fn split(socket: Socket) -> io::Result<(Reader, Writer)> {
     Ok((reader, writer))
 }
 
-/// Bytes asked of the kernel at once for small frames; larger payloads are read straight to their place.
+/// Size of the read buffer for small frames. Larger payloads are read directly into their destination.
 const READ_BYTES: usize = 16 << 10;
 
-/// The reading half.
+/// The reading half of a link.
 #[derive(Debug)]
 pub struct Reader {
     half: Half,
@@ -131,13 +133,13 @@ enum Half {
     Direct(Direct),
     Carried {
         carrier: Carrier,
-        /// Bounds each wait for a frame.
+        /// Timeout for each blocking read of a frame.
         timeout: Option<Duration>,
     },
 }
 
 impl Reader {
-    /// The next frame; waits for it. `Closed` only between frames, an early end is an I/O error.
+    /// Blocks for the next frame. End of stream is `Closed` between frames and an I/O error within a frame.
     pub fn read_frame(&mut self) -> Result<Frame, LinkError> {
         match &mut self.half {
             Half::Direct(direct) => direct.read_frame(),
@@ -145,8 +147,9 @@ impl Reader {
         }
     }
 
-    /// The next frame if any of it is here, for the rest of which it may wait; `None` if nothing is. With `trusts` a read that brought less than it asked for
-    /// counts as one that found nothing more: right for those who are told of everything that arrives later.
+    /// Returns the next frame, or `None` if no part of it has arrived. May block for the rest of a partial
+    /// frame. With `trusts`, an earlier short read is taken to mean that the socket is empty, which is safe
+    /// if the caller is notified of all later arrivals.
     pub fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         match &mut self.half {
             Half::Direct(direct) => direct.read_frame_now(trusts),
@@ -154,7 +157,7 @@ impl Reader {
         }
     }
 
-    /// True if everything that had come has been taken, so that what else there is arrives later.
+    /// Returns true if all data received so far has been consumed.
     pub fn is_drained(&self) -> bool {
         match &self.half {
             Half::Direct(direct) => direct.range.is_empty() && direct.drained,
@@ -162,7 +165,7 @@ impl Reader {
         }
     }
 
-    /// Bounds each wait for the peer's bytes.
+    /// Sets the timeout for each blocking read.
     pub fn set_timeout(&mut self, limit: Option<Duration>) -> io::Result<()> {
         match &mut self.half {
             Half::Direct(direct) => direct.socket.set_read_timeout(limit)?,
@@ -171,7 +174,7 @@ impl Reader {
         Ok(())
     }
 
-    /// To wait on: readable when there may be something to read.
+    /// Returns a descriptor that becomes readable when a frame may be available.
     pub fn socket(&self) -> BorrowedFd<'_> {
         match &self.half {
             Half::Direct(direct) => direct.socket.as_fd(),
@@ -184,16 +187,16 @@ impl Reader {
 #[derive(Debug)]
 struct Direct {
     socket: UnixStream,
-    /// Read ahead of what has been taken.
+    /// The read buffer.
     buffer: Box<[u8]>,
-    /// The part of `buffer` not yet taken.
+    /// The unconsumed part of `buffer`.
     range: std::ops::Range<usize>,
-    /// The last read brought less than it asked for: there was no more.
+    /// The last read was short, so the socket was empty at that time.
     drained: bool,
 }
 
 impl Direct {
-    /// The next frame; waits for it. `Closed` only between frames, an early end is an I/O error.
+    /// Blocks for the next frame. End of stream is `Closed` between frames and an I/O error within a frame.
     fn read_frame(&mut self) -> Result<Frame, LinkError> {
         let mut head = [0; HEADER_BYTES];
         match self.fill(&mut head) {
@@ -206,8 +209,9 @@ impl Direct {
         Ok(Frame { kind, id, payload })
     }
 
-    /// The next frame if any of it is here, for the rest of which it waits; `None` if nothing is. With `trusts` a read that brought less than it asked for
-    /// counts as one that found nothing more: right for those who are told of everything that arrives later.
+    /// Returns the next frame, or `None` if no part of it has arrived. Blocks for the rest of a partial
+    /// frame. With `trusts`, an earlier short read is taken to mean that the socket is empty, which is safe
+    /// if the caller is notified of all later arrivals.
     fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         if self.range.is_empty() {
             if std::mem::take(&mut self.drained) && trusts {
@@ -223,20 +227,20 @@ impl Direct {
         self.read_frame().map(Some)
     }
 
-    /// So many bytes have been read into the buffer.
+    /// Records that `count` bytes were read into the buffer.
     fn hold(&mut self, count: usize) {
         mark(Stage::Arrived);
         self.range = 0..count;
         self.drained = count < self.buffer.len();
     }
 
-    /// The payload of a frame whose header has been taken.
+    /// Reads the payload of a frame whose header has been consumed.
     fn payload(&mut self, length: usize) -> Result<Vec<u8>, LinkError> {
         let mut payload = Vec::with_capacity(length);
         let there = self.range.len().min(length);
         payload.extend_from_slice(&self.buffer[self.range.start..][..there]);
         self.range.start += there;
-        // What is long is read straight to its place, which nobody has to clear before.
+        // Read a large payload directly into its allocation, without zeroing it first.
         while length - payload.len() >= self.buffer.len() && payload.capacity() == length {
             let asked = length - payload.len();
             match rustix::io::read(&self.socket, rustix::buffer::spare_capacity(&mut payload)) {
@@ -252,7 +256,7 @@ impl Direct {
         Ok(payload)
     }
 
-    /// Fills `target` whole. An error comes with the count of bytes that had been placed.
+    /// Fills all of `target`. An error includes the number of bytes already stored.
     fn fill(&mut self, target: &mut [u8]) -> Result<(), (usize, io::Error)> {
         let mut done = 0;
         while done < target.len() {
@@ -289,17 +293,18 @@ impl Direct {
 #[derive(Debug)]
 struct WriterShared {
     socket: Arc<Socket>,
-    /// Held while one frame is written, so that frames never mix.
+    /// Held while a frame is written, so that frames never interleave.
     turn: Mutex<()>,
-    /// Asked before each frame.
+    /// The hook that is called before each frame.
     piggyback: OnceLock<Arc<dyn Piggyback>>,
-    /// What goes before the next frame.
+    /// The frame delayed for coalescing, which is sent before the next frame.
     held: Arc<Hold>,
-    /// Of a socketpair, the last frame's id ([`NO_ID`] for none) until the peer has answered it; then 0.
+    /// On a socketpair: the id of the last frame written ([`NO_ID`] if it had none), or 0 once the peer has
+    /// replied to it.
     last: AtomicU64,
 }
 
-/// Stands for the id of a frame that has none, and is never answered.
+/// Placeholder id for a frame that has no id and gets no reply.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -308,15 +313,15 @@ impl Drop for WriterShared {
     }
 }
 
-/// The writing half; clones write to the same link.
+/// The writing half of a link. Clones write to the same link.
 #[derive(Debug, Clone)]
 pub struct Writer {
     shared: Arc<WriterShared>,
 }
 
 impl Writer {
-    /// Writes one frame whose payload is the concatenation of `parts`. Waits while the peer's buffers are full, and while there is
-    /// no connection.
+    /// Writes a frame whose payload is the concatenation of `parts`. Blocks while the buffers are full,
+    /// because the peer is slow or the connection is down.
     pub fn write_frame(&self, kind: Kind, id: u64, parts: &[&[u8]]) -> Result<(), LinkError> {
         self.write(Class::Ordered, kind, id, parts, None)
     }
@@ -334,7 +339,8 @@ impl Writer {
         self.write(data_class(stream, parts), kind, id, parts, Some(answer))
     }
 
-    /// Writes a frame in order with all others, however large it is, and at once after it what `answer` says.
+    /// Writes a frame in the ordered class regardless of its size, immediately followed by any invalidation
+    /// from `answer`.
     pub fn write_frame_then<'a>(
         &'a self,
         kind: Kind,
@@ -345,8 +351,9 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, Some(answer))
     }
 
-    /// Writes a frame that may [be made longer](Self::extend_held) for a millisecond, unless something else is written before: to
-    /// whoever hears of it, it is as if it had been written now. Whether that succeeds nobody is told, as of everything that is on its way.
+    /// Queues a frame that can [be extended](Self::extend_held) for one millisecond or until the next write.
+    /// It is ordered as if written now. As with any frame in flight, a later failure to send it is not
+    /// reported.
     pub fn hold_frame(&self, frame: Frame) -> Result<(), LinkError> {
         match self.shared.held.hold(frame, |frame| self.write_held(&frame)) {
             Ok(()) => Ok(()),
@@ -354,17 +361,17 @@ impl Writer {
         }
     }
 
-    /// Lends the frame that is held; whether there is one and `extend` has made it longer.
+    /// Lets `extend` append to the delayed frame. Returns true if there is such a frame and it was extended.
     pub fn extend_held(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         self.shared.held.extend(extend)
     }
 
-    /// Whether there is such a frame.
+    /// Returns true if a frame is being delayed for coalescing.
     pub fn holds(&self) -> bool {
         self.shared.held.has_one()
     }
 
-    /// Has a thread see to it that what is held goes in good time. Before that nothing is.
+    /// Starts the thread that flushes delayed frames on time. Until then no frame is delayed.
     pub fn start_holding(&self) -> io::Result<()> {
         let shared = Arc::downgrade(&self.shared);
         self.shared.held.watch(move |frame| {
@@ -377,17 +384,17 @@ impl Writer {
     }
 
     fn write_held(&self, frame: &Frame) {
-        // If it cannot be sent nothing can, which whoever reads the link is told.
+        // A failure means that the link is dead, which its reader will report.
         let _ = self.write_now(Class::Ordered, frame.kind, frame.id, &[&frame.payload], None);
     }
 
-    /// Has `piggyback` asked before each frame from now on; once per link.
+    /// Installs the hook that is called before each frame. Can be set only once per link.
     pub fn set_piggyback(&self, piggyback: Arc<dyn Piggyback>) {
         let _ = self.shared.piggyback.set(piggyback);
     }
 
-    /// Writes what is to go ahead of the next frame although there is none, if that can be done without waiting. False if it cannot: nobody
-    /// has been asked then.
+    /// Sends pending piggybacked frames on their own, without blocking. If that would block, returns false
+    /// without calling the hook.
     pub fn write_ahead(&self) -> Result<bool, LinkError> {
         let Some(piggyback) = self.shared.piggyback.get() else {
             return Ok(true);
@@ -399,7 +406,7 @@ impl Writer {
         match &*self.shared.socket {
             Socket::Carried(carrier) => carrier.write_ahead(&around).map_err(unsent),
             Socket::Unix(pair) => {
-                // Whoever has the turn may wait for the peer.
+                // The lock holder may be blocked on the peer.
                 let Ok(_turn) = self.shared.turn.try_lock() else {
                     return Ok(false);
                 };
@@ -464,7 +471,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The peer has answered the frame with this id.
+    /// Records that the peer replied to the frame with this id.
     pub fn answered(&self, id: u64) {
         let _ = self
             .shared
@@ -472,9 +479,10 @@ impl Writer {
             .compare_exchange(id, 0, Ordering::SeqCst, Ordering::SeqCst);
     }
 
-    /// Whether the peer has taken all that was ever written, as far as its [answers](Self::answered) say. Never between machines.
+    /// Returns true if the peer's [replies](Self::answered) show that it has consumed all frames written.
+    /// Always false between machines.
     pub fn is_quiet(&self) -> bool {
-        // What is held counts as the last frame before it ceases to be held: so that is looked at first.
+        // Check the held frame first: `last` is updated before a frame stops being held.
         !self.shared.held.has_one() && self.shared.last.load(Ordering::SeqCst) == 0
     }
 
@@ -482,23 +490,23 @@ impl Writer {
         self.shared.turn.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the link in both directions: the peer's and this side's readers see its end.
+    /// Closes the link in both directions. Readers on both sides see end of stream.
     pub fn shutdown(&self) {
         match &*self.shared.socket {
             Socket::Carried(carrier) => carrier.shutdown(),
-            // It may be closed already; there is nothing to do about any error.
+            // The socket may already be closed; no error is actionable.
             Socket::Unix(pair) => drop(pair.shutdown(Shutdown::Both)),
         }
     }
 
-    /// Waits, after [`shutdown`](Self::shutdown), until the peer has been told, as far as that can be; some seconds at most.
+    /// After [`shutdown`](Self::shutdown), waits until the peer has been notified, for at most two seconds.
     pub fn finish(&self) {
         if let Socket::Carried(carrier) = &*self.shared.socket {
             carrier.finish();
         }
     }
 
-    /// Has a thread keep the link alive. Until then a lost connection is not replaced.
+    /// Starts the thread that keeps the link alive. Until then a lost connection is not replaced.
     pub fn keep(&self) -> io::Result<()> {
         match &*self.shared.socket {
             Socket::Carried(carrier) => carrier.keep(),
@@ -506,15 +514,15 @@ impl Writer {
         }
     }
 
-    /// Has `callback` told when the connection is lost, when there is a new one, and when the session is over: in order, by one
-    /// thread that should not be kept long. A socketpair is never lost.
+    /// Registers a callback for connection loss, reconnection and session end. One thread invokes it, in
+    /// event order, so it should return quickly. It is never called for a socketpair.
     pub fn on_event(&self, callback: impl FnMut(LinkEvent) + Send + 'static) {
         if let Socket::Carried(carrier) = &*self.shared.socket {
             carrier.on_event(callback);
         }
     }
 
-    /// Where the link stands; `None` for a socketpair.
+    /// Returns the link's connection state and statistics; `None` for a socketpair.
     pub fn status(&self) -> Option<Status> {
         match &*self.shared.socket {
             Socket::Carried(carrier) => Some(carrier.status()),
@@ -523,7 +531,7 @@ impl Writer {
     }
 }
 
-/// How a frame of data is sent.
+/// Chooses the ordering class of a data frame by its size.
 fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     match length > BULK_BYTES {
@@ -532,7 +540,8 @@ fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     }
 }
 
-/// Whether a socketpair takes a list of changes at once: it says so when it has room for several.
+/// Returns true if an invalidation payload can be written to the socketpair without blocking. `POLLOUT`
+/// implies space for several.
 fn has_room(pair: &UnixStream) -> bool {
     let mut polls = [PollFd::new(pair, PollFlags::OUT)];
     let at_once = Timespec {
@@ -542,7 +551,7 @@ fn has_room(pair: &UnixStream) -> bool {
     matches!(poll(&mut polls, Some(&at_once)), Ok(1..)) && polls[0].revents() == PollFlags::OUT
 }
 
-/// Writes one whole frame to a socketpair; only for who has the turn.
+/// Writes a complete frame to a socketpair. The caller must hold the write lock.
 fn write_pair(pair: &UnixStream, kind: Kind, id: u64, parts: &[&[u8]]) -> Result<(), LinkError> {
     let length = parts.iter().map(|part| part.len()).sum();
     let head = frame::encode_head(kind, id, length)?;
@@ -563,7 +572,8 @@ fn write_pair(pair: &UnixStream, kind: Kind, id: u64, parts: &[&[u8]]) -> Result
             Ok(written @ 1..) => IoSlice::advance_slices(&mut slices, written),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Ok(0) | Err(_) => {
-                // Whatever it was, half a frame may be out. What has come already stays to be read, and the end comes after it.
+                // Part of the frame may have been written, so shut down on any error. Data already received
+                // can still be read before end of stream.
                 let _ = pair.shutdown(Shutdown::Both);
                 return Err(LinkError::Unsendable);
             }
@@ -624,7 +634,7 @@ pub(crate) mod tests {
         assert!(!writer.is_quiet());
         writer.answered(8);
         assert!(writer.is_quiet());
-        // What is not answered by itself is taken when something later is.
+        // A frame without a reply counts as consumed once a later frame is answered.
         write(0);
         writer.answered(0);
         assert!(!writer.is_quiet());
@@ -656,7 +666,7 @@ pub(crate) mod tests {
         assert!(matches!(reader.read_frame(), Err(LinkError::Closed)));
     }
 
-    /// Says what it is told to say, once.
+    /// A piggyback hook that emits its stored bytes once.
     #[derive(Debug, Default)]
     struct Teller(Mutex<Vec<u8>>);
 
@@ -671,7 +681,7 @@ pub(crate) mod tests {
         (frame.kind, frame.id, frame.payload.len())
     }
 
-    /// The order of frames around which something is said.
+    /// Checks the order of frames and their piggybacked invalidations.
     pub(crate) fn news_go_around(writer: &Writer, reader: &mut Reader) {
         let news = Arc::new(Teller::default());
         writer.set_piggyback(Arc::clone(&news) as Arc<dyn Piggyback>);

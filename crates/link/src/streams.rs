@@ -10,72 +10,77 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, HandleOp, WireError};
 
-/// Most bytes of a stream that a node is told ahead of their being read: half of it is what is on its way to another machine and back at
-/// a gigabit in a second and 32 milliseconds.
+/// Maximum read-ahead per stream, in bytes. Half of it is the bandwidth-delay product at 1 Gbit/s and a 32 ms
+/// round trip.
 pub const WINDOW_BYTES: usize = 8 << 20;
 
-/// A node that has no more than this to read of a stream is told what has come, if there is any more.
+/// Low-water mark: home sends any further data once the node has at most this many unread bytes of a stream.
 pub const EAGER_BYTES: usize = 256 << 10;
 
-/// Most bytes of one write that need not be answered.
+/// Maximum size of a write that the node may send without waiting for a reply.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
 
-/// The record replaces what the node knows of the stream.
+/// Flag: the record replaces the node's cached state of the stream.
 pub const WHOLE: u32 = 1;
-/// More has come than what the node is told.
+/// Flag: more data has arrived at home than has been sent to the node.
 pub const MORE: u32 = 2;
-/// The node knows nothing of the stream any more, and has to ask.
+/// Flag: the node must discard its cached state of the stream and ask home.
 pub const UNKNOWN: u32 = 4;
 
-/// Head of a record.
+/// Header of a stream update record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Head {
-    /// Which stream.
+    /// The stream's handle.
     pub handle: U64,
-    /// Frame id of the last thing that the node has asked about it, as far as home has heard: if it has asked since, the record is void.
+    /// Frame id of the node's latest request on this stream that home has received. The record is void if the
+    /// node has sent a later request.
     pub after: U64,
-    /// Up to where the node may write without an answer, in the sum of all such writes' [`cost`]; of an [`OUTPUT`] in bytes.
+    /// Write credit: the limit on the cumulative [`cost`] of writes that the node sends without a reply.
+    /// Counted in bytes for an [`OUTPUT`].
     pub limit: U64,
-    /// What it is ready for (`POLL*`).
+    /// The events that the stream is ready for (`POLL*`).
     pub ready: U32,
     /// [`WHOLE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`HELD`], [`HERE`], [`BEHIND`], [`OUTPUT`].
     pub flags: U32,
-    /// Bytes that follow: those behind what the node has been told of already.
+    /// Length of the data that follows, which continues the data already sent to the node.
     pub length: U32,
 }
 
-/// Home's kernel has told that something has happened: who polls it is to look.
+/// Flag: home's kernel reported an event on the stream, so pollers must check it again.
 pub const EVENT: u32 = 8;
 
-/// What has come is not told: nothing of it is on its way.
+/// Flag: home is withholding the data that has arrived; none of it is in flight to the node.
 pub const HELD: u32 = 16;
 
-/// Who reads has the connection itself, on this machine. The record's bytes are a number, of those that have come since the last
-/// [`WHOLE`] record (and before it, if they had not been taken by then): he takes them from it, and no more.
+/// Flag: the node is on home's machine and reads the socket directly. The record's data is a count of the
+/// bytes that arrived since the last [`WHOLE`] record, plus those still unread at that point. The node reads
+/// that many and no more.
 pub const HERE: u32 = 32;
 
-/// What was written before is not all with home's kernel: nothing else may be written to the connection itself.
+/// Flag: earlier writes have not all reached home's kernel, so the node must not write to the socket
+/// directly.
 pub const BEHIND: u32 = 256;
 
-/// It is a pipe, a terminal or a file that a job has from home to write to. All that is told is for how much there is room, and when the node knows nothing
-/// of it, in the bytes that follow, what `fstat` says of a pipe or a terminal. Whatever else is to be known is asked.
+/// Flag: the stream is an output pipe, terminal or file that the job inherited from home. The record carries
+/// only write credit and, if the node has no state for a pipe or terminal, its `fstat` result as data.
+/// Everything else requires a request.
 pub const OUTPUT: u32 = 512;
 
-/// How a node says, in place of how much it has read, that it does not have the connection itself any more.
+/// Sentinel that a node sends instead of a consumed byte count to report that it no longer holds the socket.
 pub const NOT_HERE: u64 = u64::MAX;
 
-/// One record.
+/// A decoded stream update record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct News<'a> {
-    /// What it says.
+    /// The record header.
     pub head: Head,
-    /// What has come.
+    /// The data that follows the header.
     pub data: &'a [u8],
 }
 
 impl News<'_> {
-    /// How much has come, for who takes it himself ([`HERE`]).
+    /// Returns the number of bytes that have arrived, if the node reads the socket directly ([`HERE`]).
     #[must_use]
     pub fn here(&self) -> Option<u64> {
         let count = U64::read_from_bytes(self.data).ok()?;
@@ -83,23 +88,23 @@ impl News<'_> {
     }
 }
 
-/// What a request about a stream has to do with what has been written to it, and is not with home's kernel yet.
+/// How a request on a stream is ordered against buffered writes that have not reached home's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// It does not wait for that: the guest may read what its peer has to write first.
+    /// The request does not wait for buffered writes: the peer may need the guest to read first.
     Free,
-    /// It comes behind it.
+    /// The request runs after the buffered writes.
     After,
-    /// Nothing is written behind it (`shutdown`).
+    /// The request ends the output (`shutdown`); no writes follow it.
     End,
 }
 
-/// The order of a call on a stream.
+/// Returns how a system call on a stream is ordered against buffered writes.
 pub fn order_of_call(number: u32, arguments: &[u64; 6]) -> Order {
     const SOL_TLS: i32 = 282;
     match number {
         nr::GETSOCKOPT | nr::GETPEERNAME | nr::GETSOCKNAME => Order::Free,
-        // What has been written is not for the kernel to encrypt.
+        // Kernel TLS must not encrypt data written before it was enabled.
         nr::SETSOCKOPT => match (arguments[1] as i32, arguments[2] as i32) {
             (SOL_TLS, _) | (libc::SOL_TCP, libc::TCP_ULP) => Order::After,
             _ => Order::Free,
@@ -110,24 +115,25 @@ pub fn order_of_call(number: u32, arguments: &[u64; 6]) -> Order {
     }
 }
 
-/// The order of an operation on a stream.
+/// Returns how an operation on a stream is ordered against buffered writes.
 pub fn order_of(op: HandleOp) -> Order {
     match op {
-        // Others may write to it afterwards.
+        // Other processes may write to the stream afterwards.
         HandleOp::Share | HandleOp::Close => Order::After,
         HandleOp::Write | HandleOp::Send | HandleOp::Append => Order::After,
         _ => Order::Free,
     }
 }
 
-/// What a write takes of home's room at most, with what home's kernel needs to keep it.
+/// Returns the credit that a write consumes: an upper bound on its buffer space at home, including kernel
+/// overhead.
 pub fn cost(bytes: usize) -> u64 {
     const PACKET: u64 = 4096;
     let bytes = bytes as u64;
     PACKET + bytes + bytes / 4
 }
 
-/// Appends a record.
+/// Appends a stream update record to a payload.
 pub fn encode(payload: &mut Vec<u8>, head: Head, data: &[u8]) {
     let head = Head {
         length: (data.len() as u32).into(),
@@ -137,10 +143,10 @@ pub fn encode(payload: &mut Vec<u8>, head: Head, data: &[u8]) {
     payload.extend_from_slice(data);
 }
 
-/// The records of a payload.
+/// Decodes the records of a payload.
 ///
 /// # Errors
-/// If it is not made of whole records, or one has more than [`WINDOW_BYTES`].
+/// A record is truncated, malformed, or longer than [`WINDOW_BYTES`].
 pub fn decode(mut payload: &[u8]) -> Result<Vec<News<'_>>, WireError> {
     const WHAT: WireError = WireError::Malformed("stream update");
     let mut records = Vec::new();

@@ -1,8 +1,8 @@
-//! Memory: what home and its embedded node share, for the contents of large operations on home objects and files; and the C library's.
-//! And what threads have of processors.
+//! Memory that home and its embedded node share for the data of large operations on home objects and files.
+//! Also allocator tuning and thread priority.
 //!
-//! Only kernels touch it, and who copies in or out: what is in it is read and written by system calls on both sides and never looked at in
-//! its place. So neither side has to trust the other not to change it meanwhile.
+//! Both sides access the shared memory only through system calls and plain copies, and never interpret it in
+//! place. So neither has to trust the other not to modify it concurrently.
 
 use std::ffi::c_void;
 use std::io;
@@ -16,19 +16,19 @@ pub mod compare;
 pub mod options;
 pub mod owner;
 
-/// Has the C library keep the memory of large frames for the next ones: to give each back to the kernel at once, and to have the
-/// kernel clear its pages again, costs as much as its encryption. For processes that need not be small.
+/// Configures `malloc` to reuse the memory of large frames. Returning each to the kernel and having its pages
+/// zeroed again costs as much as encrypting it. For processes whose footprint is not critical.
 pub fn keep_freed_memory() {
-    // SAFETY: sets numbers.
+    // SAFETY: `mallopt` takes only integers.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
     }
 }
 
-/// A descriptor that gives these signals (bit `n - 1` for signal `n`); close-on-exec, never waits.
+/// Creates a non-blocking, close-on-exec signalfd for `signals` (bit `n - 1` for signal `n`).
 pub fn signal_descriptor(signals: u64) -> io::Result<OwnedFd> {
-    // SAFETY: the kernel's set is one 64-bit word.
+    // SAFETY: the kernel's signal set is one 64-bit word.
     let result = unsafe {
         libc::syscall(
             libc::SYS_signalfd4,
@@ -41,21 +41,21 @@ pub fn signal_descriptor(signals: u64) -> io::Result<OwnedFd> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the call made it for us.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(result as i32) })
 }
 
-/// Has the calling thread leave processors to whoever else wants them, most of the time.
+/// Lowers the calling thread's scheduling priority.
 pub fn give_way() {
     const NICE: i32 = 10;
-    // On Linux it is a thread's own. It can always be raised.
+    // On Linux the nice value is per thread, and raising it is always permitted.
     let _ = rustix::process::setpriority_process(None, NICE);
 }
 
-/// Bytes of the shared memory.
+/// Size of the shared memory area in bytes.
 pub const AREA_BYTES: usize = 16 << 20;
 
-/// Bytes for a system call to read.
+/// A buffer that a system call reads from.
 #[derive(Debug, Clone, Copy)]
 pub struct Data<'a> {
     start: *const u8,
@@ -74,17 +74,17 @@ impl<'a> From<&'a [u8]> for Data<'a> {
 }
 
 impl Data<'_> {
-    /// Address of the first byte.
+    /// Returns the buffer's address.
     pub fn start(&self) -> *const u8 {
         self.start
     }
 
-    /// Count of bytes.
+    /// Returns the buffer's length in bytes.
     pub fn length(&self) -> usize {
         self.length
     }
 
-    /// The first `count` bytes.
+    /// Truncates the buffer to at most `count` bytes.
     #[must_use]
     pub fn cut(self, count: usize) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl Data<'_> {
         }
     }
 
-    /// What follows the first `count` bytes.
+    /// Returns the buffer without its first `count` bytes.
     #[must_use]
     pub fn after(self, count: usize) -> Self {
         let count = count.min(self.length);
@@ -105,7 +105,7 @@ impl Data<'_> {
     }
 }
 
-/// Room for a system call to write to.
+/// A buffer that a system call writes to.
 #[derive(Debug)]
 pub struct Room<'a> {
     start: *mut u8,
@@ -124,12 +124,12 @@ impl<'a> From<&'a mut [u8]> for Room<'a> {
 }
 
 impl Room<'_> {
-    /// Address of the first byte.
+    /// Returns the buffer's address.
     pub fn start(&self) -> *mut u8 {
         self.start
     }
 
-    /// What follows the first `count` bytes.
+    /// Returns the buffer without its first `count` bytes.
     #[must_use]
     pub fn after(self, count: usize) -> Self {
         let count = count.min(self.length);
@@ -140,25 +140,25 @@ impl Room<'_> {
         }
     }
 
-    /// Count of bytes.
+    /// Returns the buffer's length in bytes.
     pub fn length(&self) -> usize {
         self.length
     }
 }
 
-/// The memory, mapped.
+/// A mapping of the memory shared between home and its embedded node.
 #[derive(Debug)]
 pub struct Area {
     base: NonNull<u8>,
 }
 
-// SAFETY: the mapping stays where it is until it is dropped, and nobody looks at the bytes but kernels.
+// SAFETY: the mapping stays in place until dropped, and is accessed only by system calls and raw copies.
 unsafe impl Send for Area {}
-// SAFETY: as above.
+// SAFETY: as for `Send`.
 unsafe impl Sync for Area {}
 
 impl Area {
-    /// New memory, as a file that keeps its size.
+    /// Creates the shared memory as a memfd that is sealed against resizing.
     pub fn create() -> io::Result<OwnedFd> {
         let file = rustix::fs::memfd_create("afield", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         rustix::fs::ftruncate(&file, AREA_BYTES as u64)?;
@@ -166,10 +166,10 @@ impl Area {
         Ok(file)
     }
 
-    /// Maps such a file.
+    /// Maps a shared memory file.
     ///
     /// # Errors
-    /// The kernel's; `InvalidInput` if the file is not one of [`Area::create`].
+    /// Any system call error; `InvalidInput` if the file lacks the size or seal that [`Area::create`] sets.
     pub fn map(file: BorrowedFd<'_>) -> io::Result<Self> {
         let size = rustix::fs::fstat(file)?.st_size;
         let seals = rustix::fs::fcntl_get_seals(file)?;
@@ -200,7 +200,7 @@ impl Area {
         (end <= AREA_BYTES).then(|| self.base.as_ptr().wrapping_add(place))
     }
 
-    /// These bytes, to be read; `None` if they are not in the memory.
+    /// Returns `length` bytes at offset `place` for reading, or `None` if out of bounds.
     pub fn data(&self, place: usize, length: usize) -> Option<Data<'_>> {
         Some(Data {
             start: self.at(place, length)?,
@@ -209,7 +209,7 @@ impl Area {
         })
     }
 
-    /// These bytes, to be written.
+    /// Returns `length` bytes at offset `place` for writing, or `None` if out of bounds.
     pub fn room(&self, place: usize, length: usize) -> Option<Room<'_>> {
         Some(Room {
             start: self.at(place, length)?,
@@ -218,18 +218,18 @@ impl Area {
         })
     }
 
-    /// Puts bytes there. False if they do not fit.
+    /// Copies `bytes` into the area at offset `place`. Returns false if out of bounds.
     pub fn put(&self, place: usize, bytes: &[u8]) -> bool {
         let Some(start) = self.at(place, bytes.len()) else {
             return false;
         };
-        // SAFETY: `at` has checked that so many bytes from there are in the mapping, of which no reference exists. What somebody
-        // else writes there at the same time changes nothing but what these bytes are.
+        // SAFETY: `at` checked that the range lies within the mapping, to which no references exist. A
+        // concurrent write affects only the values of these bytes.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), start, bytes.len()) };
         true
     }
 
-    /// Copies bytes from there. False if they are not in the memory.
+    /// Fills `bytes` from the area at offset `place`. Returns false if out of bounds.
     pub fn get(&self, place: usize, bytes: &mut [u8]) -> bool {
         let Some(start) = self.at(place, bytes.len()) else {
             return false;
@@ -242,7 +242,7 @@ impl Area {
 
 impl Drop for Area {
     fn drop(&mut self) {
-        // SAFETY: the mapping is this one's, and what borrows from it is gone.
+        // SAFETY: `self` owns the mapping, and all borrows of it have ended.
         unsafe { libc::munmap(self.base.as_ptr().cast::<c_void>(), AREA_BYTES) };
     }
 }

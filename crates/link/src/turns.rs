@@ -1,8 +1,9 @@
-//! Several threads that read one link in turn.
+//! Lets several threads take turns reading one link.
 //!
-//! One at a time takes frames, in the link's order; a thread that has something longer to do with one leaves the turn, and
-//! the next frames are another thread's. All that have nothing to do sleep in one edge-triggered `epoll`, so that each arrival wakes one of them:
-//! threads that slept until the one before them is done would have to be woken by it, which is one switch more for every frame.
+//! One thread at a time reads frames, in link order. A thread with lengthy work to do for a frame releases
+//! the reader, and another thread takes the following frames. Idle threads sleep on one edge-triggered
+//! `epoll`, so each arrival wakes one of them directly. If they waited for the previous thread instead, it
+//! would have to wake them, costing an extra context switch per frame.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -16,14 +17,14 @@ use rustix::io::Errno;
 use crate::frame::Frame;
 use crate::stream::{LinkError, Reader};
 
-/// What follows a frame.
+/// The action that a reader thread takes after handling a frame.
 #[derive(Debug)]
 pub enum Next<T> {
-    /// The next one.
+    /// Read the next frame.
     More,
-    /// Something that is done outside of the turn.
+    /// Release the reader and return this work to the caller.
     Leave(T),
-    /// Nothing is read any more, by no thread.
+    /// Stop reading, in all threads.
     Stop,
 }
 
@@ -32,18 +33,18 @@ pub enum Next<T> {
 pub struct Turns {
     reader: Mutex<Reader>,
     epoll: OwnedFd,
-    /// Wakes a thread for what has arrived earlier.
+    /// Eventfd that wakes a thread to handle data that has already arrived.
     wake: OwnedFd,
-    /// A thread that was woken found another one reading, which therefore looks once more.
+    /// Set when a woken thread finds the reader locked, so that the lock holder checks for input again.
     missed: AtomicBool,
-    /// The peer has closed its end: its last bytes and the end itself may have come with one wake.
+    /// The peer has hung up. Its last bytes and the end of stream may share a single wakeup.
     closing: AtomicBool,
-    /// Nothing is read any more.
+    /// Reading has stopped for all threads.
     over: AtomicBool,
 }
 
 impl Turns {
-    /// Of what this reader reads.
+    /// Wraps a reader for use by several threads.
     pub fn new(reader: Reader) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
@@ -61,9 +62,10 @@ impl Turns {
         })
     }
 
-    /// Waits for frames and gives each, in the link's order, to `each`, until that leaves. `None` once nothing is read any more.
+    /// Waits for frames and passes them to `each`, in link order, until it returns `Leave`. Returns `None`
+    /// once reading has stopped.
     pub fn next<T>(&self, mut each: impl FnMut(Result<Frame, LinkError>) -> Next<T>) -> Option<T> {
-        // Who comes back from something longer has been told of nothing: of what has arrived since, others have been.
+        // A thread returning from other work has consumed no wakeup: new arrivals woke other threads.
         let mut told = false;
         loop {
             while let Some(reader) = self.try_turn() {
@@ -85,7 +87,8 @@ impl Turns {
         }
     }
 
-    /// One turn: all that is there. If somebody has been `told` that something has arrived, what the one before found does not count.
+    /// Handles all available frames while holding the reader. `told` means that new data was signalled, so an
+    /// earlier short read no longer proves that the socket is empty.
     fn read<T>(
         &self,
         mut reader: MutexGuard<'_, Reader>,
@@ -111,7 +114,7 @@ impl Turns {
                     drop(reader);
                     fence(Ordering::SeqCst);
                     if left || self.missed.swap(false, Ordering::SeqCst) {
-                        // What was read ahead tells nobody that it is there.
+                        // Data that is already buffered raises no epoll event.
                         self.pass_on();
                     }
                     return Next::Leave(what);
@@ -130,12 +133,12 @@ impl Turns {
 
     fn stop<T>(&self, reader: MutexGuard<'_, Reader>) -> Option<T> {
         drop(reader);
-        // The others have to see it, too.
+        // The other threads must stop too.
         self.pass_on();
         None
     }
 
-    /// The turn, if nobody has it. If somebody has, that thread looks once more.
+    /// Tries to lock the reader. If another thread holds it, that thread will check for input again.
     fn try_turn(&self) -> Option<MutexGuard<'_, Reader>> {
         let now = || match self.reader.try_lock() {
             Ok(reader) => Some(reader),
@@ -154,7 +157,7 @@ impl Turns {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Sleeps until there is something for this thread.
+    /// Sleeps until input arrives or another thread wakes this one.
     fn wait(&self) {
         let mut events = [MaybeUninit::<epoll::Event>::uninit()];
         let ends = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
@@ -168,7 +171,7 @@ impl Turns {
                 }
             }
             Err(Errno::INTR) => {}
-            // It cannot fail on descriptors of its own; if it does, reading shows what is the matter.
+            // Waiting cannot fail on our own descriptors; if it does, the next read reports the problem.
             Err(_) => self.closing.store(true, Ordering::SeqCst),
         }
     }
@@ -200,7 +203,7 @@ mod tests {
                         Err(_) => Next::Stop,
                     }) {
                         taken.send(id).unwrap();
-                        // Nobody comes back before the next frame has been taken.
+                        // Keep this thread busy until the other has taken the next frame.
                         together.wait();
                     }
                 });

@@ -8,7 +8,7 @@ use afield_rpc::BindError;
 
 use crate::PROTOCOL;
 
-/// One end of a link. Displays how to upgrade it.
+/// One end of a link. Its `Display` output explains how to upgrade that end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// The machine that starts jobs.
@@ -25,7 +25,8 @@ impl Side {
         }
     }
 
-    /// The older side, given that this program is `self` and its peer speaks another protocol.
+    /// Returns the older side, given that this program is `self` and its peer uses a different protocol
+    /// version.
     pub fn older(self, peer_protocol: u32) -> Self {
         if peer_protocol < PROTOCOL {
             self.peer()
@@ -34,7 +35,8 @@ impl Side {
         }
     }
 
-    /// The older side, given that this program is `self` and its peer does not offer an interface in the required version.
+    /// Returns the older side, given that this program is `self` and its peer lacks the required version of
+    /// an interface.
     pub fn older_by_interface(self, error: &BindError) -> Self {
         match error {
             BindError::Version { ours, theirs, .. } if theirs > ours => self,
@@ -56,14 +58,14 @@ impl fmt::Display for Side {
     }
 }
 
-/// A node's refusal of a home that speaks another protocol. It includes the advice because the oldest homes have none of their
-/// own, and show this text as the node's version.
+/// Builds a node's refusal message for a home with a different protocol version. It includes upgrade advice
+/// because the oldest homes have none of their own, and show this text as the node's version.
 pub fn refusal(home_protocol: u32) -> String {
     let older = Side::Node.older(home_protocol);
     format!("{}; {older}", env!("CARGO_PKG_VERSION"))
 }
 
-/// The package version in a [`refusal`].
+/// Extracts the package version from a [`refusal`].
 pub fn version_in(refusal: &str) -> &str {
     refusal.split_once(';').map_or(refusal, |(version, _)| version)
 }

@@ -1,8 +1,8 @@
-//! What frames say.
+//! Frame payload formats.
 //!
-//! Hot messages (forwarded calls, operations on home objects) have fixed little-endian headers; control messages are
-//! serde types in postcard's format. Everything a peer sends is checked where it is decoded: lengths against the
-//! frame, counts against the bounds named here.
+//! Hot-path messages (forwarded calls, operations on home objects) have fixed little-endian headers; control
+//! messages are serde types in postcard format. All input from the peer is validated during decoding: lengths
+//! against the frame, counts against the limits defined here.
 
 use afield_abi::arch::native::cpu::Cpu;
 use afield_rpc::Offer;
@@ -11,22 +11,22 @@ use thiserror::Error;
 use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Most descriptors a job may bring along.
+/// Maximum number of descriptors that a job may inherit.
 pub const DESCRIPTORS_MAX: usize = 4096;
 
-/// Most file systems of home's that a world tells apart, the root's included.
+/// Maximum number of home's file systems that a sandbox distinguishes, including the root.
 pub const FILE_SYSTEMS_MAX: usize = 64;
 
-/// Most mount points that home tells of.
+/// Maximum number of mount points that home reports.
 pub const MOUNT_POINTS_MAX: usize = 1024;
 
-/// Why a payload is not the message that its kind promises.
+/// Error from encoding or decoding a frame payload.
 #[derive(Debug, Error)]
 pub enum WireError {
-    /// The payload ends early, or has bytes left over.
+    /// The payload is truncated, invalid, or has trailing bytes.
     #[error("malformed {0} from the peer")]
     Malformed(&'static str),
-    /// Serde could not read it.
+    /// A control message failed to serialize or deserialize.
     #[error("unreadable control message from the peer: {0}")]
     Control(#[from] postcard::Error),
 }
@@ -46,12 +46,12 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
     }
 }
 
-/// Home's first words.
+/// The first frame that home sends in a session.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Hello {
-    /// [`crate::PROTOCOL`] of the home. First field, so that any version can read it.
+    /// Home's [`crate::PROTOCOL`]. Must stay the first field, so that any version can read it.
     pub protocol: u32,
-    /// Version of the program, for messages.
+    /// Home's afield version, for diagnostics.
     pub version: String,
     /// Real user id at home.
     pub uid: u32,
@@ -65,34 +65,35 @@ pub struct Hello {
     pub monotonic_ns: u64,
     /// Home's `CLOCK_BOOTTIME` in nanoseconds when this was sent.
     pub boottime_ns: u64,
-    /// Which of its user's homes this is.
+    /// Distinguishes this home from the same user's other homes.
     pub home: u64,
-    /// Its incarnation: guests of earlier ones end.
+    /// Home's incarnation number. The node kills the guests of earlier incarnations.
     pub epoch: u64,
     /// Where home's file systems are mounted below the root: whatever contains a mount point comes before it. At most
     /// [`MOUNT_POINTS_MAX`], followed by the root's own mount.
     pub mounts: Vec<MountPoint>,
-    /// What home can be asked to do.
+    /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
 }
 
-/// Where another file system begins in home's tree.
+/// A mount point in home's file tree.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MountPoint {
-    /// Absolute path of a directory or file, without links in it.
+    /// Absolute path of a directory or file, without symbolic links.
     pub path: Vec<u8>,
-    /// Which file system: 0 is the root's, others count from 1 up, below [`FILE_SYSTEMS_MAX`]. What has that number stands for all that are too many.
+    /// Index of the file system: 0 for the root, others from 1 upwards. The value [`FILE_SYSTEMS_MAX`] stands
+    /// for all file systems beyond that limit.
     pub file_system: u32,
-    /// Its number at home (`st_dev`).
+    /// The device number at home (`st_dev`).
     pub device: u64,
     /// Its id in home's `mountinfo`.
     pub id: u32,
-    /// Asking for anything there may take for ever: its server is elsewhere.
+    /// Any access may block indefinitely, because the file system depends on an external server.
     pub may_hang: bool,
 }
 
 impl MountPoint {
-    /// Stands for those that are not told of.
+    /// Returns a placeholder for the mount points that are not reported.
     pub fn left_out() -> Self {
         Self {
             path: Vec::new(),
@@ -104,24 +105,25 @@ impl MountPoint {
     }
 }
 
-/// The node's first words.
+/// The first frame that the node sends in a session.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Welcome {
-    /// [`crate::PROTOCOL`] of the node. First field, so that any version can read it.
+    /// The node's [`crate::PROTOCOL`]. Must stay the first field, so that any version can read it.
     pub protocol: u32,
-    /// Version of the program, for messages.
+    /// The node's afield version, for diagnostics.
     pub version: String,
-    /// Why no session can be had; `None` if all is well.
+    /// The reason the session is refused; `None` if it is accepted.
     pub refusal: Option<String>,
     /// Node name, for `afield ps`.
     pub name: String,
-    /// CPUs that guests may use.
+    /// Number of CPUs that guests may use.
     pub cpus: u32,
-    /// It keeps contents of files, and wants to hear of them as [`contents`](crate::contents) has it.
+    /// The node caches file contents and wants the descriptions defined in [`contents`](crate::contents).
     pub keeps_contents: bool,
-    /// Guests tell apart as many of the file systems that home has told of, the first ones; at least the root's.
+    /// Number of home's reported file systems, counted from the first, that guests can distinguish. At least
+    /// 1, for the root.
     pub file_systems: u32,
-    /// What the node can be asked to do.
+    /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
     /// The release of the node's kernel.
     pub kernel: String,
@@ -131,34 +133,36 @@ pub struct Welcome {
     pub cpu: Cpu,
 }
 
-/// A peer's words as they can be shown to a user: on one line, without control characters, at most 500 characters.
+/// Sanitizes a peer's text for display: one line, no control characters, at most 500 characters.
 pub fn presentable(text: &str) -> String {
     let shown = |letter: char| if letter.is_control() { ' ' } else { letter };
     text.chars().take(500).map(shown).collect()
 }
 
-/// What an inherited descriptor is at home, and so what the guest gets on the node.
+/// The object behind an inherited descriptor, which determines what the guest gets on the node.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Inherited {
-    /// A home object, by its handle. `flags` are the open-file flags; `stream` means that it has no offset (a pipe,
-    /// socket or terminal), otherwise it is a regular file of now `size` bytes, whose offset, now `offset`, is shared with home.
+    /// A home object, identified by its handle, with open-file `flags`. If `stream` is set, it has no offset
+    /// (a pipe, socket or terminal). Otherwise it is a regular file with the given current `size` and
+    /// `offset`, and the offset is shared with home.
     Handle {
         handle: u64,
         flags: u32,
         stream: bool,
         offset: i64,
         size: u64,
-        /// It is a terminal, to which job control applies.
+        /// The object is a terminal, subject to job control.
         terminal: bool,
-        /// It is a device. What is none can never be a terminal.
+        /// The object is a device. Only a device can be a terminal.
         device: bool,
     },
-    /// One of the devices that are the node's own: `null`, `zero`, `full`, `random` or `urandom`.
+    /// A device that the node provides locally: `null`, `zero`, `full`, `random` or `urandom`.
     Device { name: String, flags: u32 },
-    /// A directory (or `O_PATH` descriptor) of home, by its absolute path, and up to where it has been read.
+    /// A directory or `O_PATH` descriptor in home's tree, with its absolute path and read position.
     Path { path: Vec<u8>, flags: u32, offset: i64 },
-    /// A file of home's tree that a guest has open which is [moved](crate::moving). The node that it leaves says which of the file service's it is (`node`), and home
-    /// where the target finds it: by this path, if that leads to this inode.
+    /// A file in home's tree that a [moving](crate::moving) guest has open. The source sets `node` to the
+    /// file service's inode id. Home adds `path` and `inode`, and the target opens that path if it still
+    /// leads to that inode.
     File {
         node: u64,
         path: Vec<u8>,
@@ -166,19 +170,21 @@ pub enum Inherited {
         flags: u32,
         offset: i64,
     },
-    /// The same open file as another descriptor, whose number is lower.
+    /// A duplicate of the lower-numbered descriptor `number`.
     Same { number: u32 },
-    /// Something of the node's own that a guest has alone which is moved. `making` is a [`Making`](crate::promotion::Making) with its contents, or empty for the other end
-    /// of what has the same number (`object`).
+    /// A node-local kernel object that only the moving guest holds. `making` is a
+    /// [`Making`](crate::promotion::Making) followed by the contents, or empty for the second end of the same
+    /// `object`.
     Own { object: u64, end: u8, making: Vec<u8> },
-    /// An `epoll` instance with these flags: it watches descriptors, each for events and with data.
+    /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
     Watches {
         flags: u32,
         watched: Vec<(u32, u32, u64)>,
     },
     /// The root of the target's own `/proc`. The restored process replaces it by one of its files there, as its image says.
     Proc,
-    /// The channel over which a process that a node has made ahead of its guest gets what that has open. Home never says so.
+    /// The channel through which a process created for pre-copy later receives its guest's descriptors. Never
+    /// sent by home.
     Channel,
     /// Shared memory of a process that is moved.
     Memory(Box<crate::sharing::MemoryFile>),
@@ -189,23 +195,23 @@ pub enum Inherited {
 /// A descriptor that a job starts with.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Descriptor {
-    /// Its number in the guest.
+    /// The descriptor number in the guest.
     pub number: u32,
-    /// What it refers to.
+    /// The object that the descriptor refers to.
     pub object: Inherited,
 }
 
 /// The device numbers that a process knows, where they are not home's: pairs of home's `st_dev` and the number to show.
 pub type DeviceNumbers = Vec<(u64, u64)>;
 
-/// Start a guest.
+/// Parameters for starting a guest.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Spawn {
-    /// Home pid, which is also the guest's.
+    /// The deputy's pid at home, which is also the guest's pid.
     pub pid: u32,
     /// Path of the program at home, as `execvp` would use it: absolute, or relative to `directory`.
     pub program: Vec<u8>,
-    /// Arguments, from `argv[0]`.
+    /// Program arguments, including `argv[0]`.
     pub arguments: Vec<Vec<u8>>,
     /// Environment, as `NAME=value`.
     pub environment: Vec<Vec<u8>>,
@@ -221,9 +227,9 @@ pub struct Spawn {
     pub blocked: u64,
     /// Real, effective, saved user ids, then the same for groups.
     pub ids: [u32; 6],
-    /// It may use any System V object, whatever its mode (`CAP_IPC_OWNER`).
+    /// The guest may access any System V IPC object regardless of its mode (`CAP_IPC_OWNER`).
     pub ipc_owner: bool,
-    /// The process has no children, and gets none of others that end.
+    /// The process has no children and does not adopt orphans.
     pub childless: bool,
     /// Lowest values of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` that the guest may read. Set by the agent.
     pub clocks_ns: [i64; 2],
@@ -237,26 +243,26 @@ pub struct Spawn {
     pub descriptors: Vec<Descriptor>,
 }
 
-/// Resource use of a guest process, its own threads only.
+/// Resource usage of a guest's own threads, excluding its children.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Usage {
     /// Time in user mode, microseconds.
     pub user_us: u64,
     /// Time in the node's kernel, microseconds.
     pub system_us: u64,
-    /// Largest resident set, KiB.
+    /// Peak resident set size in KiB.
     pub resident_kib_max: u64,
-    /// Page faults without and with input.
+    /// Minor and major page faults.
     pub faults: (u64, u64),
     /// Voluntary and involuntary context switches.
     pub switches: (u64, u64),
 }
 
-/// Bytes of a `struct rusage`.
+/// Size of a `struct rusage` in bytes.
 pub const RUSAGE_BYTES: usize = 144;
 
 impl Usage {
-    /// Adds up, as the kernel does for the children of a process.
+    /// Accumulates `other`, as the kernel does for the children of a process.
     pub fn add(&mut self, other: &Self) {
         self.user_us = self.user_us.saturating_add(other.user_us);
         self.system_us = self.system_us.saturating_add(other.system_us);
@@ -271,7 +277,7 @@ impl Usage {
         }
     }
 
-    /// As a `struct rusage`.
+    /// Encodes the usage as a `struct rusage`.
     pub fn to_rusage(&self) -> [u8; RUSAGE_BYTES] {
         let mut bytes = [0; RUSAGE_BYTES];
         for (offset, value) in [
@@ -295,17 +301,17 @@ impl Usage {
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq, Error)]
 #[error("{step}: {}", plain_error(*errno))]
 pub struct SpawnError {
-    /// What was being done, for example `chdir /home/me`. The step that executes the program is `execve`.
+    /// The step that failed, for example `chdir /home/me`. The step that executes the program is `execve`.
     pub step: String,
-    /// The errno.
+    /// The errno of the failed step.
     pub errno: i32,
 }
 
-/// Begins the step that makes a process, which the pid ends.
+/// Prefix of the `step` text for process creation; the pid follows.
 const CLONE_STEP: &str = "clone3 with pid ";
 
 impl SpawnError {
-    /// The process could not be made.
+    /// Creates the error for a failed `clone3`.
     pub fn at_clone(pid: u32, errno: i32) -> Self {
         Self {
             step: format!("{CLONE_STEP}{pid}"),
@@ -313,13 +319,13 @@ impl SpawnError {
         }
     }
 
-    /// Somebody else in the node's world has the job's pid.
+    /// Returns true if the job's pid is already in use in the node's sandbox.
     pub fn pid_is_taken(&self) -> bool {
         self.errno == libc::EEXIST && self.step.starts_with(CLONE_STEP)
     }
 }
 
-/// What an errno means, without its number.
+/// Returns the description of an errno, without its number.
 pub fn plain_error(errno: i32) -> String {
     let text = std::io::Error::from_raw_os_error(errno).to_string();
     match text.rsplit_once(" (os error ") {
@@ -328,73 +334,75 @@ pub fn plain_error(errno: i32) -> String {
     }
 }
 
-/// Head of a forwarded system call (frame kind `Call`), followed by `buffers` times a [`BufferHeader`], each of direction
-/// in or in-out followed by its bytes.
+/// Header of a forwarded system call (frame kind `Call`). One [`BufferHeader`] per buffer follows, each
+/// followed by its data if the buffer is in or in-out.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CallHeader {
     /// Home pid of the calling process.
     pub pid: U32,
-    /// Calling thread, as the guest sees it.
+    /// Id of the calling thread, as the guest sees it.
     pub tid: U32,
     /// System call number, x86-64.
     pub number: U32,
     /// Count of buffers, at most six.
     pub buffers: U32,
-    /// Argument registers. Those that a buffer covers mean nothing; descriptors of home objects are handles.
+    /// Argument registers. Arguments that have a buffer are ignored; descriptors of home objects are replaced
+    /// by handles.
     pub arguments: [U64; 6],
-    /// What the handle of the new home object is to be if the call's result is a descriptor (of a number with
-    /// [`NODE_HANDLE`]); otherwise 0.
+    /// If the call returns a descriptor, the handle to assign to the new home object (with [`NODE_HANDLE`]
+    /// set); otherwise 0.
     pub result: U64,
 }
 
-/// Bit of the handles that the node gives: those of descriptors that guests open. The node sees to it that each is given
-/// once in a session.
+/// Bit set in the handles that the node allocates for descriptors opened by guests. The node keeps them
+/// unique within a session.
 pub const NODE_HANDLE: u64 = 1 << 59;
 
 /// One memory argument of a forwarded call.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct BufferHeader {
-    /// Which argument it is, 0 to 5.
+    /// Index of the system call argument, 0 to 5.
     pub argument: u8,
-    /// 1: in, 2: out, 3: both.
+    /// Direction of the transfer. 1: in; 2: out; 3: both.
     pub direction: u8,
-    /// Zero.
+    /// Reserved; must be zero.
     pub reserved: [u8; 2],
-    /// Length in bytes.
+    /// Buffer length in bytes.
     pub length: U32,
 }
 
-/// Head of a call's reply, followed by the bytes of all out and in-out buffers in the order of the call. On an error
-/// (`result` negative) no buffers follow.
+/// Header of the reply to a forwarded call, followed by the data of all out and in-out buffers in request
+/// order. No buffers follow an error (negative `result`).
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CallReply {
-    /// What the call returned: a value, or a negated errno.
+    /// The call's return value, or a negated errno.
     pub result: I64,
 }
 
-/// Operations on a home object.
+/// Operations on a home object: an open file that a deputy holds and the node refers to by a handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum HandleOp {
     /// Read up to `size` bytes; at the shared offset if `offset` is -1. Reply: count, bytes.
     Read = 1,
-    /// Write the data; at the shared offset if `offset` is -1. With `size` 1 it was stored into a mapping, and what is beyond the file's end
-    /// is not written. Reply: count.
+    /// Write the data; at the shared offset if `offset` is -1. `size` 1 marks writeback from a mapping, which
+    /// does not write past the end of the file. Reply: count.
     Write = 2,
-    /// `poll` without waiting for the events in `argument`. If `size` is 1 and none is there, [`ready`](crate::control::Node::ready) follows
-    /// once; see also [`note::READY`]. Reply: ready events.
+    /// Non-blocking `poll` for the events in `argument`. If `size` is 1 and none is ready, one
+    /// [`ready`](crate::control::Node::ready) notification follows later; see also [`note::READY`]. Reply:
+    /// ready events.
     Poll = 3,
-    /// `ioctl` with command `argument`, the data as input and `size` bytes of room. Reply: result, the memory after
-    /// the call (`size` bytes). If `size` is 0 the argument is the number in `offset`.
+    /// `ioctl` with command `argument` and a buffer of `size` bytes, initialized from the data. If `size` is
+    /// 0, the integer in `offset` is passed instead. Reply: result, the buffer after the call.
     Ioctl = 4,
     /// `lseek` to `offset` with whence `argument`. Reply: position.
     Seek = 5,
     /// `fstat`. Reply: 0, the kernel's `struct stat` (144 bytes).
     Stat = 6,
-    /// The process closed its last descriptor of this object: its deputy closes too. No reply.
+    /// Close the deputy's descriptor, because the guest closed its last descriptor for the object. No reply.
     Close = 7,
     /// `fcntl(F_SETFL)` with `argument`; `offset` is the number of the guest's descriptor. Reply: 0.
     SetFlags = 8,
@@ -402,57 +410,61 @@ pub enum HandleOp {
     GetFlags = 9,
     /// `fsync` (`argument` 0) or `fdatasync` (1). Reply: 0.
     Sync = 10,
-    /// The data is a `fuse_setattr_in`: apply it to the open file. Reply: 0.
+    /// Apply the `fuse_setattr_in` in the data to the open file. Reply: 0.
     SetAttributes = 11,
     /// `fallocate` with mode `argument`, `offset` and a length in the data (8 bytes). Reply: 0.
     Allocate = 12,
-    /// Open the file that the file service knows as node `handle`, with flags `argument`, and at `offset` unless that is negative: a
-    /// special file (FIFO or device), or anything that is to be passed on. Reply: a new handle, one byte that is 1 for a terminal, 2 for a regular file.
+    /// Open the file service's inode `handle` with flags `argument`, and seek to `offset` unless it is
+    /// negative. Used for FIFOs, devices and files that will be passed to another process. Reply: a new
+    /// handle, and one byte that is 1 for a terminal or 2 for a regular file.
     Open = 13,
-    /// The object's name, as the link in `/proc/PID/fd` has it at home. Reply: its length, the name.
+    /// Get the object's link target in home's `/proc/PID/fd`. Reply: length, name.
     Name = 14,
-    /// The data is a `fuse_lk_in`: test it (`argument` 0), set it (1), or set it and wait (2). Reply: 0, for a test the lock
-    /// that is in the way (`fuse_file_lock`, 24 bytes).
+    /// Test (`argument` 0), set (1), or wait for and set (2) the lock in the data, a `fuse_lk_in`. Reply: 0
+    /// and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
     Lock = 15,
-    /// `sendmsg`, or `sendmmsg` if `size` is 1, with flags `argument`. The data are [`Outgoing`] messages. Reply: bytes sent, or
-    /// count of messages sent and for each its bytes (4).
+    /// `sendmsg`, or `sendmmsg` if `size` is 1, with flags `argument`. The data holds [`Outgoing`] messages.
+    /// Reply: bytes sent, or the number of messages sent and a 4-byte length for each.
     Send = 16,
-    /// `recvmsg`, or `recvmmsg`, with flags `argument`. The data is a [`Room`] request. Reply: bytes received or count of
-    /// messages, and [`Incoming`] messages.
+    /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a [`Room`] per
+    /// message. Reply: bytes received or number of messages, and the [`Incoming`] messages.
     Receive = 17,
-    /// The agent keeps a copy of the object for guests that get a descriptor of it from another guest, until
-    /// [`released`](crate::control::Home::released). Reply: 0.
+    /// Make the agent retain a copy of the object, until [`released`](crate::control::Home::released), for
+    /// guests that receive its descriptor from another guest. Reply: 0.
     Share = 18,
     /// `fcntl` with command `argument` (those about the receiver of signals, seals and a pipe's capacity) and the number in `offset`, or `size` bytes of
     /// memory which are the data. Reply: result, the memory.
     Control = 19,
-    /// `setsockopt` of a packet filter: level in the upper and name in the lower half of `argument`; the data are the
-    /// instructions. Reply: 0.
+    /// `setsockopt` for a packet filter. `argument` has the level in its upper half and the option name in
+    /// its lower half; the data holds the BPF instructions. Reply: 0.
     Filter = 20,
     /// `getsockopt(SO_PEERPIDFD)`: the new object gets the handle in `argument`. Reply: 0.
     PeerProcess = 21,
-    /// The guest has read so many bytes (`argument`) of what the node was told of a stream ahead ([`streams`](crate::streams)). No reply.
+    /// Report that the guest consumed `argument` bytes of a stream's read-ahead data
+    /// ([`streams`](crate::streams)). No reply.
     Consume = 22,
-    /// The guest has written the data to a stream for which the node knew of room. No reply.
+    /// Write the data to a stream for which the node holds write credit. No reply.
     Append = 23,
-    /// Make what the data says (a [`Making`](crate::promotion::Making)), whose ends get the handles that are in it. Reply: 0.
+    /// Create the kernel object described by the data (a [`Making`](crate::promotion::Making)), with the
+    /// handles specified there. Reply: 0.
     Make = 24,
-    /// A memory file that was made so and is written now gets its mode and its seals (upper and lower half of `argument`), the
-    /// offset in `offset`, and stands for an open file with `flags`. Reply: 0.
+    /// Finalize a memfd created by `Make` once its contents are written: set its mode and seals (upper and
+    /// lower half of `argument`), its `offset` and its open-file `flags`. Reply: 0.
     Seal = 25,
-    /// Open the file behind the object once more, with the flags in `offset`: the new open file gets the handle in `argument`. Reply: 0.
+    /// Reopen the object's file with the flags in `offset`. The new open file gets the handle in `argument`.
+    /// Reply: 0.
     Reopen = 26,
     /// `fstatfs`. Reply: 0, a `fuse_statfs_out` with type and mount flags.
     FileSystem = 27,
 }
 
 impl HandleOp {
-    /// Whether home answers it.
+    /// Returns true if home replies to this operation.
     pub fn is_answered(self) -> bool {
         !matches!(self, Self::Close | Self::Consume | Self::Append)
     }
 
-    /// Reads the wire's number.
+    /// Converts from the wire value; returns `None` if it is unknown.
     pub fn from_wire(value: u32) -> Option<Self> {
         Some(match value {
             1 => Self::Read,
@@ -487,33 +499,34 @@ impl HandleOp {
     }
 }
 
-/// Head of an operation on a home object (frame kind `Handle`), followed by its data.
+/// Header of an operation on a home object (frame kind `Handle`), followed by its data.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleHeader {
     /// Home pid of the calling process.
     pub pid: U32,
-    /// A [`HandleOp`].
+    /// The operation, a [`HandleOp`].
     pub op: U32,
-    /// The object.
+    /// The handle of the object.
     pub handle: U64,
-    /// File offset, -1 for the shared one; see [`HandleOp`].
+    /// File offset, or -1 for the shared offset; see [`HandleOp`].
     pub offset: I64,
-    /// Depends on the operation.
+    /// An operation-specific argument.
     pub argument: U64,
-    /// Bytes of room for the reply's data.
+    /// Maximum size of the reply's data.
     pub size: U32,
-    /// Flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), and those of [`deaf`].
+    /// Flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the signal flags in [`deaf`].
     pub flags: U32,
-    /// If `area_length` is not 0, where in the [memory](crate::sys) that an embedded node shares with its home the contents are, or are to be put:
-    /// what is written or sent (as the only message, which has no data then), or what is read or received (as the only message, likewise).
+    /// Offset of the data buffer in the [memory](crate::sys) that an embedded node shares with home, if
+    /// `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single message,
+    /// which then has no inline data.
     pub area_place: U32,
-    /// Bytes there.
+    /// Length of the buffer in shared memory; 0 if there is none.
     pub area_length: U32,
 }
 
-/// In [`HandleHeader::flags`], above all flags of open files, for operations on terminals: what home's kernel has to know of
-/// the caller's signals, to judge whether it may use its terminal from the background.
+/// Bits of [`HandleHeader::flags`], above all open-file flags, for terminal operations. They carry the signal
+/// state that home's kernel needs to decide whether a background process may use its terminal.
 pub mod deaf {
     /// The caller blocks or ignores `SIGTTIN`.
     pub const TO_INPUT: u32 = 1 << 30;
@@ -521,49 +534,51 @@ pub mod deaf {
     pub const TO_OUTPUT: u32 = 1 << 31;
 }
 
-/// Negated, the result of an operation that did nothing because of a signal, which has been sent ahead: the caller takes the
-/// signal, and then makes its call again as the signal's action has it (`ERESTARTSYS`).
+/// `ERESTARTSYS`, returned negated by an operation that a signal interrupted before it did anything. The
+/// signal is sent before the reply; the caller handles it and restarts the call if the signal's action
+/// allows.
 pub const RESTART: i32 = 512;
 
-/// Head of the reply, followed by data.
+/// Header of the reply to an operation on a home object, followed by data.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleReply {
-    /// A value, or a negated errno.
+    /// The operation's result, or a negated errno.
     pub result: I64,
-    /// `POLL*`: what the object is ready for, if [`note::READY`] is set.
+    /// The events that the object is ready for (`POLL*`), if [`note::READY`] is set.
     pub ready: U32,
-    /// Bits of [`note`].
+    /// Flags from [`note`].
     pub notes: U32,
-    /// When the deputy looked at the readiness: the number of its look, which wraps. News and replies may cross.
+    /// Wrapping sequence number of the deputy's readiness check. Needed because readiness notifications and
+    /// replies can overtake each other.
     pub look: U32,
 }
 
-/// A guest has read a message that did not pass home.
+/// Reports that a guest read a mailbox message that bypassed home.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct PassedMessage {
-    /// The end of a circuit from which it was read.
+    /// The circuit end (delegated mailbox connection) from which the message was read.
     pub end: U64,
-    /// Its length.
+    /// The message length in bytes.
     pub bytes: U32,
 }
 
-/// What a [`HandleReply`] says besides its result.
+/// Flags that accompany the result in a [`HandleReply`].
 pub mod note {
-    /// The readiness is known, after the operation, and for every one of [`WATCHED`] that is not there
-    /// [`ready`](crate::control::Node::ready) will follow when it comes.
+    /// The reply includes the object's readiness after the operation. For each [`WATCHED`] event that is not
+    /// set, [`ready`](crate::control::Node::ready) follows when it occurs.
     pub const READY: u32 = 1;
     /// Home's kernel raised `SIGPIPE`.
     pub const PIPE_SIGNAL: u32 = 2;
-    /// The object has a time-out, so that the interrupted operation is not made again.
+    /// The object has a timeout, so the interrupted operation must not be restarted.
     pub const NO_RESTART: u32 = 4;
     /// Home's kernel raised `SIGXFSZ`.
     pub const SIZE_SIGNAL: u32 = 8;
-    /// With [`PIPE_SIGNAL`]: it is a socket, for which there is no signal if a part of the call was done.
+    /// With [`PIPE_SIGNAL`]: the object is a socket, so no signal is raised if the call partly succeeded.
     pub const SOCKET: u32 = 16;
 
-    /// `POLLIN`, `POLLPRI`, `POLLOUT` and `POLLRDHUP`.
+    /// The events that home watches: `POLLIN`, `POLLPRI`, `POLLOUT` and `POLLRDHUP`.
     pub const WATCHED: u32 = 0x1 | 0x2 | 0x4 | 0x2000;
 }
 
@@ -572,28 +587,28 @@ pub fn split<'a, T>(payload: &'a [u8], what: &'static str) -> Result<(&'a T, &'a
 where
     T: FromBytes + KnownLayout + Immutable,
 {
-    // It may lie anywhere.
+    // The payload may be unaligned.
     const { assert!(align_of::<T>() == 1) };
     T::ref_from_prefix(payload).map_err(|_| WireError::Malformed(what))
 }
 
-/// A memory argument of a call, decoded.
+/// A decoded memory argument of a forwarded call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Buffer<'a> {
-    /// Which argument.
+    /// Index of the system call argument.
     pub argument: u8,
-    /// Data goes to the call.
+    /// The call reads the buffer.
     pub input: bool,
-    /// Data comes from the call.
+    /// The call writes the buffer.
     pub output: bool,
-    /// Bytes of memory.
+    /// Buffer length in bytes.
     pub length: usize,
-    /// The input; empty if it is output only.
+    /// The input data; empty for an output-only buffer.
     pub data: &'a [u8],
 }
 
-/// Decodes the buffers behind a [`CallHeader`]: at most six, each argument at most once, inputs complete, nothing
-/// left over.
+/// Decodes the buffers after a [`CallHeader`]. Rejects more than six buffers, duplicate arguments, truncated
+/// input and trailing bytes.
 pub fn decode_buffers(count: u32, mut rest: &[u8]) -> Result<Vec<Buffer<'_>>, WireError> {
     const WHAT: WireError = WireError::Malformed("call");
     if count > 6 {

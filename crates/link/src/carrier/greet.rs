@@ -1,4 +1,4 @@
-//! The first words on a connection, within a deadline.
+//! Runs the session handshake on a connection, with a deadline.
 
 use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
@@ -9,18 +9,19 @@ use crate::byte_stream::ByteStream;
 use crate::resume::ProtocolError;
 use crate::resume::greeting::{Greeting, Outcome};
 
-/// Why a greeting came to nothing.
+/// Error from the session handshake.
 #[derive(Debug, thiserror::Error)]
 pub enum GreetingError {
-    /// The connection failed, or took too long.
+    /// The connection failed or timed out.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The peer is not who it should be.
+    /// The peer sent an invalid handshake message or failed to authenticate.
     #[error("{0}")]
     Protocol(#[from] ProtocolError),
 }
 
-/// Goes through the greeting; `received` says how many pieces this end has received by then.
+/// Runs the session handshake. `received` returns the number of frame fragments that this end has received so
+/// far.
 pub fn greet(
     stream: &dyn ByteStream,
     mut greeting: Greeting,
@@ -80,7 +81,7 @@ fn wait(stream: &dyn ByteStream, what: PollFlags, deadline: Instant) -> io::Resu
     Ok(())
 }
 
-/// For the kernel.
+/// Converts a `Duration` to the kernel's `Timespec`.
 pub fn timespec(span: Duration) -> Timespec {
     Timespec {
         tv_sec: span.as_secs() as i64,

@@ -1,4 +1,4 @@
-//! The keeper: a thread that does for a session what nobody else waits for.
+//! A session's maintenance thread: runs timers, finishes blocked writes and reconnects.
 
 use std::io;
 use std::sync::Arc;
@@ -11,24 +11,24 @@ use crate::resume::greeting::Greeting;
 use crate::resume::proof::Agreed;
 use crate::resume::{Phase, Timeout};
 
-/// Between two attempts at a new connection: the first wait, which is doubled each time, and the longest.
+/// Initial and maximum delay between reconnection attempts. The delay doubles after each failure.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(20);
 const BACK_OFF_MAX: Duration = Duration::from_secs(2);
 
-/// Longest sleep, for a clock that cannot be told of everything.
+/// Maximum sleep of the maintenance thread, in case a change does not wake it.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
-/// Home's way to new connections.
+/// Home's reconnection state.
 struct Dialler {
     dial: Dial,
     epoch: u64,
-    /// When to try again.
+    /// Time of the next connection attempt.
     next: Instant,
     back_off: Duration,
 }
 
 impl Shared {
-    /// Until the session is over and the peer has been told, as far as that can be.
+    /// Runs the maintenance loop until the session has ended and, if possible, the peer has been notified.
     pub(super) fn keep(&self, dial: Option<Dial>) {
         let mut dialler = dial.map(|dial| Dialler {
             dial,
@@ -60,11 +60,11 @@ impl Shared {
         self.tell_events();
     }
 
-    /// Whether there is nothing more to do.
+    /// Returns true if the maintenance thread can exit.
     fn is_done(&self, inner: &Inner) -> bool {
         match (&inner.over, inner.closing_until) {
             (None, _) => false,
-            // The peer closes its end when it has been told.
+            // The peer closes the connection once it receives the close record.
             (Some(_), Some(until)) => inner.stream.is_none() || Instant::now() >= until,
             (Some(_), None) => true,
         }
@@ -90,7 +90,7 @@ impl Shared {
         }
     }
 
-    /// Sleeps until there is something to do, and does it.
+    /// Sleeps until a socket event, wakeup or timer, and handles it.
     fn wait(&self, dialler: Option<&Dialler>) {
         let (stream, mut wanted, until) = {
             let inner = self.lock();
@@ -98,7 +98,7 @@ impl Shared {
             if inner.blocked && !inner.helped {
                 wanted |= PollFlags::OUT;
             }
-            // The peer's farewell.
+            // Watch for the peer closing its end.
             if inner.closing_until.is_some() {
                 wanted |= PollFlags::IN;
             }
@@ -116,7 +116,7 @@ impl Shared {
         if let Some(stream) = &stream {
             polls.push(PollFd::from_borrowed_fd(stream.socket(), wanted));
         }
-        // Interrupted or not, everything is looked at.
+        // An interrupted poll is harmless: every condition is checked below.
         let _ = poll(&mut polls, Some(&timespec(span)));
         if polls[0].revents().contains(PollFlags::IN) {
             let _ = rustix::io::read(&self.wake, &mut [0; 8]);
@@ -161,7 +161,7 @@ impl Shared {
         }
     }
 
-    /// One attempt at a new connection.
+    /// Makes one reconnection attempt.
     fn redial(&self, dialler: &mut Dialler) {
         dialler.epoch += 1;
         let end = {
@@ -204,7 +204,7 @@ impl Shared {
             }
             Err(Redial::Never(why)) => self.end(&mut self.lock(), Over::Dead(why)),
         }
-        // The grace time may have run out over it.
+        // The grace period may have expired during the attempt.
         self.tick();
     }
 }

@@ -1,15 +1,17 @@
-//! A session on connections that come and go: the transport around a [`Core`].
+//! The I/O layer around a [`Core`]: runs one session over successive connections.
 //!
-//! Any thread writes: it hands its frame to the core, and gives the connection what the core has to say, without waiting. Any
-//! thread reads, one at a time. A thread of its own, the *keeper*, does what is left: it goes on writing when the connection has room
-//! again, reads acknowledgements when those who read frames are busy, sends pings, gives up lost connections, and at home makes new ones.
+//! Any thread may write: it queues its frame in the core and passes the core's output to the connection
+//! without blocking. Any thread may read, one at a time. A maintenance thread (`keeper`) does the rest: it
+//! resumes writing when the socket becomes writable, reads acknowledgements while the frame readers are busy,
+//! sends pings, drops lost connections and, at home, reconnects.
 //!
-//! A writer waits only for room in the core's lanes; it comes back with an error when the session is over.
+//! A writer blocks only for space in the core's send queues, and gets an error if the session ends.
 //!
-//! Both ends send a ping every 2 s. A connection on which nothing arrives for 7 s is lost, and home makes another: TCP, preamble, TLS, and a
-//! proof (HMAC over both nonces) that both know the session's secret. Each attempt has a higher epoch; the older connection goes on until the
-//! newer one has proved itself, so a changed address or a half-open connection does no harm. A session without a connection for the grace time
-//! (`link.grace_seconds`) is dead on both sides.
+//! Both ends send a ping every 2 s. A connection that is silent for 7 s is considered lost, and home
+//! reconnects: TCP, preamble, TLS, and a proof (HMAC over both nonces) that both ends know the session
+//! secret. Each attempt has a higher epoch. The old connection stays in use until the new one is
+//! authenticated, so an address change or a half-open connection does no harm. A session that stays
+//! disconnected for the grace period (`link.grace_seconds`) is dead on both sides.
 
 mod greet;
 mod keeper;
@@ -39,74 +41,76 @@ use crate::resume::{Class, Core, Limits, Phase, ProtocolError, Time, Traffic};
 pub use greet::GreetingError;
 use greet::{greet, timespec};
 
-/// Bytes asked of a connection at once.
+/// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;
 
-/// Frames of so many bytes are bulk for who writes them; and so many kept bytes are many.
+/// A thread writing a frame of at least `BULK_BYTES_MIN` bytes first reads pending acknowledgements if at
+/// least `KEPT_BYTES_MANY` bytes are unacknowledged.
 const BULK_BYTES_MIN: usize = 32 << 10;
 const KEPT_BYTES_MANY: usize = 1 << 20;
 
-/// Longest time for the first words of a connection, and what is before them.
+/// Timeout for connection setup and the session handshake.
 pub const GREETING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Connections that may try to resume a session at a time.
+/// Maximum number of connections that may try to resume a session concurrently.
 const CANDIDATES_MAX: usize = 8;
 
-/// Why a session is over.
+/// The reason a session ended.
 #[derive(Debug, Error, Clone)]
 pub enum Over {
-    /// One side has closed it.
+    /// One side closed the session.
     #[error("the other side closed the link")]
     Closed,
-    /// There was no connection for the grace time, or there can be none any more.
+    /// The grace period expired without a connection, or reconnecting is impossible.
     #[error("{0}")]
     Dead(String),
-    /// The peer does not keep to the protocol.
+    /// The peer violated the protocol.
     #[error("{0}")]
     Protocol(#[from] ProtocolError),
 }
 
-/// What becomes of a session's connection.
+/// A change in a session's connection state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkEvent {
-    /// The connection is lost; nothing goes either way.
+    /// The connection was lost; no frames flow in either direction.
     Down,
-    /// There is a new one, and everything goes on.
+    /// The session resumed on a new connection.
     Up,
-    /// The session is over, in an orderly way or not.
+    /// The session ended, cleanly or not.
     Dead,
 }
 
-/// Why no new connection was made.
+/// Error from a reconnection attempt.
 #[derive(Debug, Error)]
 pub enum Redial {
-    /// It may work later.
+    /// Temporary failure; a later attempt may succeed.
     #[error("{0}")]
     Later(String),
-    /// It never will.
+    /// Permanent failure.
     #[error("{0}")]
     Never(String),
 }
 
-/// Makes a new connection for a session, up to the stream on which the greeting goes, by a deadline.
+/// Callback that opens a new connection for a session by a deadline. Returns a stream that is ready for the
+/// session handshake.
 pub type Dial = Box<dyn FnMut(SessionId, Instant) -> Result<Arc<dyn ByteStream>, Redial> + Send>;
 
-/// Where a link stands.
+/// Connection state and statistics of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
-    /// For how long there has been no connection; `None` if there is one.
+    /// Time since the connection was lost; `None` while connected.
     pub down: Option<Duration>,
-    /// For how long nothing has come; a peer that can be reached is heard every [`Limits::ping_interval`].
+    /// Time since data last arrived. A reachable peer sends at least once per [`Limits::ping_interval`].
     pub silent: Duration,
-    /// The smoothed and the least round trip.
+    /// Smoothed and minimum round-trip time.
     pub round_trip: Option<(Duration, Duration)>,
-    /// How many have been measured.
+    /// Number of round-trip samples.
     pub round_trip_count: u64,
-    /// Counts.
+    /// Traffic counters.
     pub traffic: Traffic,
 }
 
-/// One end of a session. Clones are the same end.
+/// One end of a session. Clones share the same state.
 #[derive(Clone)]
 pub struct Carrier {
     shared: Arc<Shared>,
@@ -120,62 +124,65 @@ impl fmt::Debug for Carrier {
 
 struct Shared {
     inner: Mutex<Inner>,
-    /// Held while a connection is read and the core given what was read.
+    /// The read buffer. Its lock is held while reading from the connection and feeding the data to the core.
     turn: Mutex<Box<[u8]>>,
-    /// Some room has come to be.
+    /// Signalled when the send queues may have free space.
     room: Condvar,
-    /// The keeper has nothing more to do.
+    /// Signalled when the maintenance thread finishes.
     finished: Condvar,
-    /// Readable when there may be something to read: the connection, and `arrived`.
+    /// Epoll instance watching the connection and `arrived`; readable when a frame may be available.
     ready: OwnedFd,
-    /// Readable when frames were read by a thread that does not take them, and when the session is over.
+    /// Eventfd that is readable when a thread has received frames without consuming them, or the session has
+    /// ended.
     arrived: OwnedFd,
-    /// Wakes the keeper.
+    /// Eventfd that wakes the maintenance thread.
     wake: OwnedFd,
-    /// Wakes the writer that does its work.
+    /// Eventfd that wakes the blocked writer that is polling the connection in place of the maintenance
+    /// thread.
     help: OwnedFd,
-    /// The core's time.
+    /// Origin of the timestamps passed to the core.
     began: Instant,
     session: SessionId,
     secret: Secret,
     candidates: AtomicUsize,
 }
 
-/// Called when something becomes of the connection, by the keeper.
+/// Callback that the maintenance thread invokes when the connection state changes.
 type OnEvent = Box<dyn FnMut(LinkEvent) + Send>;
 
 struct Inner {
     core: Core,
     stream: Option<Arc<dyn ByteStream>>,
-    /// Counts connections.
+    /// Incremented whenever the connection is lost or replaced.
     generation: u64,
-    /// The connection has no room; the keeper waits for some.
+    /// The socket's send buffer is full; the maintenance thread waits for it to become writable.
     blocked: bool,
-    /// A thread that waits for room in the lanes does the keeper's work with the connection.
+    /// A writer waiting for queue space is polling the connection in place of the maintenance thread.
     helped: bool,
     over: Option<Over>,
-    /// `arrived` is readable.
+    /// The `arrived` eventfd is readable.
     signalled: bool,
-    /// What `on_event` has not been told; kept once there is one.
+    /// Events not yet delivered to `on_event`. Recorded only once a callback is registered.
     events: VecDeque<LinkEvent>,
     on_event: Option<OnEvent>,
     listened: bool,
-    /// This end closes: the keeper tells the peer until then.
+    /// Deadline for notifying the peer, if this end is closing the session.
     closing_until: Option<Instant>,
-    /// For the keeper, until there is one.
+    /// The reconnection callback, stored until the maintenance thread starts.
     dial: Option<Dial>,
-    /// There is a keeper, and it has ended.
+    /// Whether the maintenance thread has started (`kept`) and exited (`finished`).
     kept: bool,
     finished: bool,
-    /// Why there is no connection.
+    /// The reason the last connection or reconnection attempt failed.
     lost: String,
 }
 
-/// Longest time for telling the peer that the session is over.
+/// Maximum time spent notifying the peer that the session is closed.
 const FAREWELL_MAX: Duration = Duration::from_secs(1);
 
 impl Carrier {
-    /// Begins a session at home, on a connection whose stream is ready for the greeting. `dial` makes further ones.
+    /// Starts a session at home on a stream that is ready for the session handshake. `dial` is used to
+    /// reconnect.
     pub fn begin_at_home(
         stream: Arc<dyn ByteStream>,
         limits: Limits,
@@ -194,8 +201,8 @@ impl Carrier {
         )?)
     }
 
-    /// Begins a session on a node, under an id that its daemon knows it by. It waits for a home that is away for as long
-    /// as home wants, but no longer than `limits` say.
+    /// Starts a session on a node, with the id under which the daemon knows it. The grace period is the one
+    /// home requests, capped by `limits`.
     pub fn begin_on_node(
         stream: Arc<dyn ByteStream>,
         mut limits: Limits,
@@ -265,7 +272,8 @@ impl Carrier {
         Ok(carrier)
     }
 
-    /// Starts the keeper, once. Until then the process may have one thread; a connection that is lost is not replaced.
+    /// Starts the maintenance thread; call only once. Until then the process can stay single-threaded, but a
+    /// lost connection is not replaced.
     pub fn keep(&self) -> io::Result<()> {
         let dial = {
             let mut inner = self.shared.lock();
@@ -285,7 +293,8 @@ impl Carrier {
         self.shared.session
     }
 
-    /// Has `callback` told what becomes of the connection, in order, by one thread that should not be kept long.
+    /// Registers a callback for connection state changes. One thread invokes it, in event order, so it should
+    /// return quickly.
     pub fn on_event(&self, callback: impl FnMut(LinkEvent) + Send + 'static) {
         let mut inner = self.shared.lock();
         inner.on_event = Some(Box::new(callback));
@@ -298,7 +307,7 @@ impl Carrier {
         self.shared.wake();
     }
 
-    /// Where the link stands.
+    /// Returns the link's connection state and statistics.
     pub fn status(&self) -> Status {
         let now = self.shared.now();
         let inner = self.shared.lock();
@@ -314,7 +323,8 @@ impl Carrier {
         }
     }
 
-    /// Sends a frame whose payload is the concatenation of `parts`. Waits for room, as long as the session lives.
+    /// Sends a frame whose payload is the concatenation of `parts`. Blocks until there is queue space or the
+    /// session ends.
     pub fn write_frame(
         &self,
         class: Class,
@@ -329,7 +339,8 @@ impl Carrier {
         self.write_around(class, kind, id, parts, around)
     }
 
-    /// The same, with what goes around the frame, which needs no room.
+    /// Like `write_frame`, but also sends the piggybacked frames from `around`, which are exempt from the
+    /// queue limit.
     pub(crate) fn write_around(
         &self,
         class: Class,
@@ -368,7 +379,7 @@ impl Carrier {
         Ok(())
     }
 
-    /// Sends what is to go ahead of the next frame, if there is room; whether there was.
+    /// Sends pending piggybacked frames on their own. Returns false if the send queue is too full.
     pub(crate) fn write_ahead(&self, around: &Around<'_>) -> Result<bool, CarrierError> {
         let mut inner = self.shared.lock();
         if let Some(over) = &inner.over {
@@ -384,7 +395,7 @@ impl Carrier {
         Ok(has_room)
     }
 
-    /// The next frame if it is here, without waiting.
+    /// Returns the next frame if one has arrived, without blocking.
     pub fn read_frame_now(&self) -> Result<Option<Frame>, CarrierError> {
         let mut turn = self.shared.turn();
         loop {
@@ -399,20 +410,20 @@ impl Carrier {
         }
     }
 
-    /// The next frame; waits for it, at most for so long.
+    /// Returns the next frame, blocking for at most `timeout`.
     pub fn read_frame(&self, timeout: Option<Duration>) -> Result<Frame, CarrierError> {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let mut events = [epoll::Event {
             flags: epoll::EventFlags::empty(),
             data: epoll::EventData::new_u64(0),
         }; 2];
-        // Who waits for a frame mostly finds none at first: it is not looked for in the kernel before there is something.
+        // Usually no frame has arrived yet, so do not read the socket until it is readable.
         if let Some(frame) = self.take_frame()? {
             return Ok(frame);
         }
         loop {
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            // Any error shows in reading.
+            // The read below reports any error.
             let _ = epoll::wait(&self.shared.ready, &mut events, left.map(timespec).as_ref());
             if let Some(frame) = self.read_frame_now()? {
                 return Ok(frame);
@@ -423,11 +434,11 @@ impl Carrier {
         }
     }
 
-    /// The next frame if it has been read already.
+    /// Returns the next frame that is already buffered, if any.
     fn take_frame(&self) -> Result<Option<Frame>, CarrierError> {
         let mut inner = self.shared.lock();
         if let Some(frame) = inner.core.next_frame() {
-            // The peer may have to be told that there is room again.
+            // Consuming a frame may produce a credit update for the peer.
             self.shared.pump(&mut inner);
             self.shared.settle(&mut inner);
             return Ok(Some(frame));
@@ -438,7 +449,7 @@ impl Carrier {
         }
     }
 
-    /// True if everything that had come has been taken, so that what else there is arrives later.
+    /// Returns true if all data received so far has been consumed.
     pub fn is_drained(&self) -> bool {
         let stream = {
             let inner = self.shared.lock();
@@ -454,13 +465,14 @@ impl Carrier {
         !stream.has_buffered() && matches!(poll(&mut polls, Some(&timespec(Duration::ZERO))), Ok(0))
     }
 
-    /// Becomes readable when there may be something to read. It stays the same while connections come and go.
+    /// Returns a descriptor that becomes readable when a frame may be available. It stays the same across
+    /// reconnections.
     pub fn socket(&self) -> BorrowedFd<'_> {
         self.shared.ready.as_fd()
     }
 
-    /// Ends the session in both directions: this side's readers and writers see its end now, the peer's when they have
-    /// had everything that was sent before.
+    /// Closes the session in both directions. Local readers and writers see the close immediately, the peer's
+    /// after receiving everything sent before it.
     pub fn shutdown(&self) {
         let mut inner = self.shared.lock();
         if inner.over.is_some() {
@@ -472,7 +484,7 @@ impl Carrier {
         self.shared.end(&mut inner, Over::Closed);
     }
 
-    /// Waits until the peer has been told of the end, as far as that can be; a second at most.
+    /// Waits until the peer has been notified of the close, or the attempt is abandoned after one second.
     pub fn finish(&self) {
         let inner = self.shared.lock();
         let waits = |inner: &mut Inner| inner.kept && !inner.finished;
@@ -482,8 +494,9 @@ impl Carrier {
             .wait_timeout_while(inner, 2 * FAREWELL_MAX, waits);
     }
 
-    /// On a node: somebody has come with a connection for this session. `secure` makes a stream of it, by the deadline that
-    /// it is given. Whether it is home is found out by a thread of its own; the connection that there is is not touched before.
+    /// Offers an incoming connection for resuming this session, on a node. `secure` turns it into a stream by
+    /// the given deadline. A separate thread authenticates the peer as home; the current connection is left
+    /// alone until that succeeds.
     pub fn offer(&self, secure: impl FnOnce(Instant) -> io::Result<Arc<dyn ByteStream>> + Send + 'static) {
         if self.shared.candidates.fetch_add(1, Ordering::SeqCst) >= CANDIDATES_MAX {
             self.shared.candidates.fetch_sub(1, Ordering::SeqCst);
@@ -503,21 +516,22 @@ impl Carrier {
     }
 }
 
-/// Why a frame could not be sent or received.
+/// Error from sending or receiving a frame.
 #[derive(Debug, Error)]
 pub enum CarrierError {
-    /// The session is over.
+    /// The session has ended.
     #[error(transparent)]
     Over(#[from] Over),
-    /// The frame is none.
+    /// The frame is invalid.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// Nothing came in time.
+    /// No frame arrived before the timeout.
     #[error("timed out")]
     Timeout,
 }
 
-/// News of files must not overtake what they are about; those of streams are about nothing that is sent as data.
+/// Returns the ordering class of a piggybacked frame. Invalidations must not overtake the file data they
+/// invalidate; stream updates never refer to data-class frames.
 fn class_ahead(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,
@@ -558,7 +572,7 @@ impl Shared {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Something has changed for writers that wait for room.
+    /// Wakes the writers that are waiting for queue space.
     fn tell_writers(&self, inner: &Inner) {
         if inner.helped {
             let _ = rustix::io::write(&self.help, &1u64.to_ne_bytes());
@@ -566,7 +580,7 @@ impl Shared {
         self.room.notify_all();
     }
 
-    /// Gives the connection what there is to say.
+    /// Writes the core's pending output to the connection, without blocking.
     fn pump(&self, inner: &mut Inner) {
         if inner.blocked {
             return;
@@ -579,7 +593,7 @@ impl Shared {
             let slices = inner.core.transmit();
             let count = slices.iter().take_while(|slice| !slice.is_empty()).count();
             let wrote = match count {
-                // What it has taken may still be on its way.
+                // The stream may still be buffering data it accepted earlier.
                 0 => match stream.flush() {
                     Ok(true) => break,
                     Ok(false) => Err(io::ErrorKind::WouldBlock.into()),
@@ -607,7 +621,8 @@ impl Shared {
         }
     }
 
-    /// Waits for something that may make room. One of those who wait does in the meantime what the keeper would have to be woken for.
+    /// Waits for an event that may free queue space. One of the waiting writers polls the connection itself,
+    /// which saves waking the maintenance thread.
     fn wait_for_room<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
         let stream = match &inner.stream {
             Some(stream) if !inner.helped => Arc::clone(stream),
@@ -623,7 +638,7 @@ impl Shared {
             PollFd::from_borrowed_fd(stream.socket(), wanted),
             PollFd::new(&self.help, PollFlags::IN),
         ];
-        // Interrupted or not, everything is looked at.
+        // An interrupted poll is harmless: every condition is checked below.
         let _ = poll(&mut polls, None);
         let found = polls[0].revents();
         if !polls[1].revents().is_empty() {
@@ -642,8 +657,8 @@ impl Shared {
         inner
     }
 
-    /// Who sends much hears by the way what has arrived of it, if nobody else does just now: what is kept for longer costs more
-    /// memory, and the processor's caches forget it.
+    /// Lets a bulk writer read pending acknowledgements, unless another thread is reading. Retaining sent
+    /// data for longer costs memory and CPU cache locality.
     fn hear_in_passing(&self) {
         if self.lock().core.kept_bytes() >= KEPT_BYTES_MANY
             && let Ok(turn) = self.turn.try_lock()
@@ -652,13 +667,13 @@ impl Shared {
         }
     }
 
-    /// Reads what is there. Those who take frames are told.
+    /// Reads all available input and wakes the frame readers.
     fn read_for_others(&self) {
         self.read_in(self.turn());
     }
 
     fn read_in(&self, mut turn: MutexGuard<'_, Box<[u8]>>) {
-        // However much a peer says: the window bounds it.
+        // The receive window bounds how much the peer can make this loop buffer.
         while self.pull(&mut turn) {}
         let mut inner = self.lock();
         if inner.core.has_frame() {
@@ -666,7 +681,8 @@ impl Shared {
         }
     }
 
-    /// Reads the connection once and gives the core what came. False if there was nothing. Only for who has the turn.
+    /// Reads from the connection once and feeds the data to the core. Returns false if none was available.
+    /// The caller must hold the `turn` lock.
     fn pull(&self, buffer: &mut [u8]) -> bool {
         let (stream, generation) = {
             let inner = self.lock();
@@ -681,7 +697,7 @@ impl Shared {
         }
         let mut inner = self.lock();
         if inner.generation != generation {
-            // What a connection brings that has been replaced comes again.
+            // Discard data from a replaced connection; the peer retransmits it.
             return true;
         }
         match got {
@@ -694,7 +710,7 @@ impl Shared {
                     Ok(()) if inner.core.phase() == Phase::Closed => self.end(&mut inner, Over::Closed),
                     Ok(()) => self.pump(&mut inner),
                 }
-                // The keeper still sleeps until the former time.
+                // The maintenance thread is still sleeping until the previous, later deadline.
                 if inner.core.next_timeout() < until {
                     self.wake();
                 }
@@ -704,7 +720,7 @@ impl Shared {
         true
     }
 
-    /// Has `arrived` say whether there are frames for those who only look there.
+    /// Clears the `arrived` eventfd once no frames are pending, unless the session has ended.
     fn settle(&self, inner: &mut Inner) {
         if inner.signalled && !inner.core.has_frame() && inner.over.is_none() {
             let _ = rustix::io::read(&self.arrived, &mut [0; 8]);
@@ -718,7 +734,7 @@ impl Shared {
         }
     }
 
-    /// The connection is lost.
+    /// Drops the current connection and records the reason.
     fn lose(&self, inner: &mut Inner, why: String) {
         let Some(stream) = inner.stream.take() else {
             return;
@@ -734,7 +750,7 @@ impl Shared {
         self.wake();
     }
 
-    /// The session is over; the first reason counts.
+    /// Marks the session as ended. Only the first reason is recorded.
     fn end(&self, inner: &mut Inner, why: Over) {
         if inner.over.is_some() {
             return;
@@ -746,7 +762,7 @@ impl Shared {
         self.wake();
     }
 
-    /// Goes on with a new connection. False if it is not to be used.
+    /// Switches the session to a new connection. Returns false if the connection is rejected.
     fn adopt(&self, stream: Arc<dyn ByteStream>, agreed: &Agreed) -> io::Result<bool> {
         let mut inner = self.lock();
         if inner.over.is_some() {
@@ -761,7 +777,7 @@ impl Shared {
             }
         }
         if let Some(old) = inner.stream.take() {
-            // Home has come another way before this end noticed anything.
+            // Home reconnected before this end noticed that the old connection was lost.
             old.shutdown();
             let _ = epoll::delete(&self.ready, old.socket());
             inner.note(LinkEvent::Down);

@@ -1,4 +1,4 @@
-//! Two ends over loopback, through a relay that fails them.
+//! Tests both ends of a session over loopback, through a fault-injecting relay.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use super::*;
 use crate::byte_stream::{Plain, plain};
 
-/// Passes bytes on between whoever connects and a listener, until it is told not to.
+/// A TCP proxy that can cut or stall its connections.
 struct Relay {
     address: SocketAddr,
     shared: Arc<RelayState>,
@@ -17,9 +17,9 @@ struct Relay {
 #[derive(Default)]
 struct RelayState {
     sockets: Mutex<Vec<TcpStream>>,
-    /// Whoever connects is cut off at once.
+    /// New connections are closed immediately.
     closed: AtomicBool,
-    /// Connections stay, and nothing passes.
+    /// Connections stay open, but no data is forwarded.
     silent: AtomicBool,
     connections: AtomicUsize,
     passed_bytes: AtomicUsize,
@@ -65,7 +65,7 @@ impl Relay {
         relay
     }
 
-    /// Cuts every connection there is.
+    /// Shuts down all current connections.
     fn cut(&self) {
         for socket in self.shared.sockets.lock().unwrap().drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
@@ -82,7 +82,7 @@ fn quick(grace_ms: u64) -> Limits {
     }
 }
 
-/// Home, the node, and the relay between them.
+/// Returns home's end of a new session, the node's end, and the relay between them.
 fn pair(limits: &Limits) -> (Carrier, Carrier, Relay) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let relay = Relay::to(listener.local_addr().unwrap());
@@ -115,7 +115,7 @@ fn pair(limits: &Limits) -> (Carrier, Carrier, Relay) {
 
 const WAIT: Option<Duration> = Some(Duration::from_secs(20));
 
-/// Sends so many frames, and takes as many; each has to be the next one.
+/// Sends and receives `count` frames, checking their order.
 fn exchange(end: &Carrier, count: u64) {
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -142,7 +142,8 @@ fn frames_arrive_once_and_in_order_though_connections_are_cut() {
         scope.spawn(move || {
             let passed = || relay.shared.passed_bytes.load(Ordering::SeqCst);
             let (mut turn, mut cut_at) = (0, 0);
-            // By bytes, not by time: connections would be cut before anything has passed on a busy machine.
+            // Cut by byte count, not by time: on a busy machine a timer would cut connections before they
+            // carried any data.
             while over.recv_timeout(Duration::from_millis(1)) == Err(mpsc::RecvTimeoutError::Timeout) {
                 if passed() < cut_at {
                     continue;
@@ -243,7 +244,7 @@ fn an_orderly_end_comes_after_everything_that_was_sent() {
     node.finish();
 }
 
-/// Both write more than all buffers take before either reads, and neither reads while it writes.
+/// The writer fills the receive window and its send queue before the peer starts reading.
 #[test]
 fn a_writer_that_waits_gets_on_when_the_other_reads() {
     let limits = Limits {

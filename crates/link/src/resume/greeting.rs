@@ -1,5 +1,6 @@
-//! The first words inside a connection as one end goes through them: [`Greeting::begin`] gives what it says first, then it is given
-//! messages of [`Greeting::wanted`] bytes until there is an outcome. No byte after its last message is touched.
+//! The state machine for one side of the session handshake. Send the output of [`Greeting::begin`], then feed
+//! in messages of [`Greeting::wanted`] bytes until there is an outcome. No byte after the last message is
+//! consumed.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use super::proof::{Agreed, Begin, Begun, Challenge, Nonce, Proof, Resume, Secret
 use super::{Limits, ProtocolError};
 use crate::preamble::SessionId;
 
-/// One end's side of it.
+/// One side's state in the session handshake.
 #[derive(Debug)]
 pub struct Greeting {
     limits: Limits,
@@ -34,28 +35,28 @@ enum Side {
     },
 }
 
-/// What came of a message.
+/// The result of processing one handshake message.
 #[derive(Debug, Default)]
 pub struct Step {
-    /// What to say.
+    /// The bytes to send to the peer.
     pub say: Vec<u8>,
-    /// The outcome, when it is the last step.
+    /// The handshake's outcome, if this was the last step.
     pub outcome: Option<Outcome>,
 }
 
-/// What both agreed on.
+/// The result of a completed session handshake.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome {
-    /// For [`Core::up`](super::Core::up).
+    /// The connection parameters to pass to [`Core::up`](super::Core::up).
     pub agreed: Agreed,
-    /// At home, of a new session.
+    /// The id and secret of a new session. Set only at home.
     pub made: Option<(SessionId, Secret)>,
-    /// On the node, of a new session: how long home wants to be waited for.
+    /// The grace period that home requested for a new session. Set only on the node.
     pub grace: Option<Duration>,
 }
 
 impl Greeting {
-    /// Home wants a new session.
+    /// Starts home's side of the handshake for a new session.
     pub fn home_new(limits: Limits) -> Self {
         Self {
             limits,
@@ -63,8 +64,8 @@ impl Greeting {
         }
     }
 
-    /// Home goes on with a session, having received so many pieces. Every attempt has a higher epoch than those before; the
-    /// first is [`Agreed::EPOCH_FIRST`] + 1.
+    /// Starts home's side of resuming a session, after `received` frame fragments. Each attempt must use a
+    /// higher epoch than the last, starting at [`Agreed::EPOCH_FIRST`] + 1.
     pub fn home_resumes(limits: Limits, secret: Secret, epoch: u64, received: u64, nonce: Nonce) -> Self {
         let resume = Resume::new(&limits, epoch, received, nonce);
         Self {
@@ -73,7 +74,7 @@ impl Greeting {
         }
     }
 
-    /// The node gives a new session.
+    /// Starts the node's side of the handshake for a new session.
     pub fn node_new(limits: Limits, session: SessionId, secret: Secret) -> Self {
         Self {
             limits,
@@ -81,7 +82,7 @@ impl Greeting {
         }
     }
 
-    /// The node is asked to go on.
+    /// Starts the node's side of resuming a session.
     pub fn node_resumes(limits: Limits, secret: Secret, nonce: Nonce) -> Self {
         Self {
             limits,
@@ -93,7 +94,7 @@ impl Greeting {
         }
     }
 
-    /// What this end says first.
+    /// Returns the opening message to send; empty on the node.
     pub fn begin(&self) -> Vec<u8> {
         match &self.side {
             Side::HomeNew => Begin::new(&self.limits).as_bytes().to_vec(),
@@ -102,7 +103,7 @@ impl Greeting {
         }
     }
 
-    /// Bytes of the next message from the peer.
+    /// Returns the size of the next message expected from the peer.
     pub fn wanted(&self) -> usize {
         match &self.side {
             Side::HomeNew => size_of::<Begun>(),
@@ -113,7 +114,8 @@ impl Greeting {
         }
     }
 
-    /// Takes a message of [`wanted`](Self::wanted) bytes; `received` is how many pieces this end has received by now.
+    /// Processes a message of [`wanted`](Self::wanted) bytes. `received` is the number of frame fragments
+    /// that this end has received so far.
     pub fn hear(&mut self, message: &[u8], received: u64) -> Result<Step, ProtocolError> {
         let done = |say: &[u8], agreed| Step {
             say: say.to_vec(),

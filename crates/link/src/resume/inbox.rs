@@ -1,5 +1,5 @@
-//! What comes from the peer: records are numbered against what was received, pieces put together, and whole frames kept until
-//! they are taken.
+//! The receive side of a session: checks sequence numbers, reassembles fragments, and queues complete frames
+//! until they are consumed.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -9,49 +9,49 @@ use super::record::{FIRST, HEAD_BYTES, Head, LAST, RecordKind};
 use super::{Limits, ProtocolError};
 use crate::frame::{self, Frame, HEADER_BYTES};
 
-/// Bytes of a frame for which memory is set aside before they have come: those of the largest read or write, with what is around them.
+/// Maximum buffer size preallocated for an incoming frame: the largest read or write plus its headers.
 const AHEAD_BYTES: usize = (1 << 20) + (4 << 10);
 
-/// A frame some of whose pieces have come.
+/// A partially reassembled frame.
 #[derive(Debug)]
 struct Partial {
     frame: Frame,
-    /// Bytes of its payload when it is whole.
+    /// Length of the complete payload.
     length: usize,
 }
 
-/// See the module.
+/// Receive-side state of a session.
 #[derive(Debug)]
 pub struct Inbox {
-    /// Bytes of a record that is not whole.
+    /// The bytes received so far of an incomplete record.
     part: Vec<u8>,
-    /// Pieces received.
+    /// Number of fragments received.
     received: u64,
-    /// Of them, how many the peer has been told of.
+    /// Number of fragments acknowledged to the peer.
     told_received: u64,
-    /// Frames in progress by slot; 0 is the ordered one.
+    /// Frames being reassembled, by slot. Slot 0 is for ordered frames.
     partial: HashMap<u32, Partial>,
-    /// Whole frames that nobody has taken yet.
+    /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,
-    /// Bytes of frames that were begun, ever; that have been taken; and of the latter, that the peer knows of.
+    /// Cumulative sizes of the frames started, consumed, and credited back to the peer.
     begun_bytes: u64,
     taken_bytes: u64,
     told_bytes: u64,
-    /// Bytes of pieces since the peer was last told.
+    /// Fragment bytes received since the last acknowledgement.
     untold_bytes: u64,
     window: u64,
 }
 
-/// What a record, other than a piece, asks for.
+/// A decoded control record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
-    /// Bytes of this side's frames were taken.
+    /// The total number of frame bytes that the peer has consumed.
     Credit(u64),
-    /// Wants a pong.
+    /// The peer requests a pong with this number.
     Ping(u64),
-    /// Is the answer to a ping.
+    /// The reply to the ping with this number.
     Pong(u64),
-    /// The peer ends the session.
+    /// The peer is closing the session.
     Close,
 }
 
@@ -71,17 +71,17 @@ impl Inbox {
         }
     }
 
-    /// Pieces received.
+    /// Returns the number of fragments received.
     pub fn received(&self) -> u64 {
         self.received
     }
 
-    /// Bytes of frames that have been taken.
+    /// Returns the total size of the frames consumed.
     pub fn taken_bytes(&self) -> u64 {
         self.taken_bytes
     }
 
-    /// Bytes held.
+    /// Returns the number of bytes buffered.
     pub fn held_bytes(&self) -> usize {
         let partial: usize = self
             .partial
@@ -92,24 +92,25 @@ impl Inbox {
         self.part.len() + partial + ready
     }
 
-    /// The rest of a record that will not come.
+    /// Discards the incomplete record from a lost connection.
     pub fn forget_part(&mut self) {
         self.part.clear();
     }
 
-    /// Takes the next whole frame.
+    /// Dequeues the next complete frame.
     pub fn next_frame(&mut self) -> Option<Frame> {
         let frame = self.ready.pop_front()?;
         self.taken_bytes += (HEADER_BYTES + frame.payload.len()) as u64;
         Some(frame)
     }
 
-    /// Whether there is one.
+    /// Returns true if a complete frame is queued.
     pub fn has_frame(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Whether the peer should be told soon what was received and taken, or at leisure (`idle`).
+    /// Returns true if an acknowledgement and credit update is due: after a sixteenth of the window or, if
+    /// `idle`, after any progress.
     pub fn wants_telling(&self, idle: bool) -> bool {
         let taken = self.taken_bytes - self.told_bytes;
         if idle {
@@ -118,20 +119,20 @@ impl Inbox {
         taken * 16 >= self.window || self.untold_bytes * 16 >= self.window
     }
 
-    /// A record goes that tells the peer how many pieces were received.
+    /// Records that all received fragments have been acknowledged.
     pub fn told_received(&mut self) {
         self.told_received = self.received;
         self.untold_bytes = 0;
     }
 
-    /// A record goes that tells the peer how much has been taken.
+    /// Records that the peer has been sent credit for all consumed frames.
     pub fn told_taken(&mut self) {
         self.told_received();
         self.told_bytes = self.taken_bytes;
     }
 
-    /// Takes bytes as they came and gives for every record what its sender has received, and what it asks for. Stops at
-    /// the first error, and at [`Heard::Close`].
+    /// Parses received bytes and calls `hear` with each record's acknowledgement and control message, if any.
+    /// Stops at the first error; `hear` is responsible for rejecting records after [`Heard::Close`].
     pub fn receive(
         &mut self,
         mut bytes: &[u8],
@@ -152,7 +153,7 @@ impl Inbox {
                 }
                 continue;
             }
-            // The head first: it says how much more is wanted.
+            // Complete the header first, since it contains the record length.
             let wanted = match self.part.len() < HEAD_BYTES {
                 true => HEAD_BYTES,
                 false => record_length(&self.part)?,
@@ -192,7 +193,7 @@ impl Inbox {
 
     fn take_piece(&mut self, head: &Head, bytes: &[u8]) -> Result<(), ProtocolError> {
         if head.number() < self.received {
-            // Sent again on a new connection, though it had arrived.
+            // A duplicate, retransmitted after a reconnection.
             return Ok(());
         }
         if head.number() > self.received {
@@ -259,7 +260,7 @@ fn record_length(bytes: &[u8]) -> Result<usize, ProtocolError> {
     Ok(HEAD_BYTES + head.length())
 }
 
-/// The length of the record that `bytes` begins with, if it is whole.
+/// Returns the length of the first record in `bytes`, or `None` if it is incomplete.
 fn whole_record(bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
     if bytes.len() < HEAD_BYTES {
         return Ok(None);

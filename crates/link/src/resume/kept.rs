@@ -1,36 +1,36 @@
-//! Bytes in a queue, in chunks: what is sent stays in few places of memory that the processor's caches know, however far the
-//! queue has come and however long it was once.
+//! The retransmission buffer: a byte queue of reused chunks. Sent data stays in a small, cache-hot set of
+//! memory, however much has passed through the queue and however long it once was.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
 
-/// Bytes of a chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Chunks without bytes that are held on to: as many as a busy link fills and empties again all the time, and an idle one.
+/// Maximum number of empty chunks retained for reuse: enough for a busy link's turnover, and fewer for an
+/// idle link.
 const SPARE_MAX: usize = 32;
 const SPARE_IDLE: usize = 1;
 
-/// See the module.
+/// A byte queue stored in reusable chunks.
 #[derive(Debug, Default)]
 pub struct Kept {
-    /// All are full but for the last.
+    /// The queued chunks; all but the last are full.
     chunks: VecDeque<Vec<u8>>,
-    /// Bytes of the first one that were forgotten.
+    /// Number of bytes already removed from the first chunk.
     start: usize,
     length: usize,
-    /// Empty chunks; the last was used last.
+    /// Empty chunks, with the most recently used at the end.
     spare: Vec<Vec<u8>>,
 }
 
 impl Kept {
-    /// Bytes in the queue.
+    /// Returns the number of bytes in the queue.
     pub fn len(&self) -> usize {
         self.length
     }
 
-    /// Appends bytes.
+    /// Appends bytes to the queue.
     pub fn extend(&mut self, mut bytes: &[u8]) {
         self.length += bytes.len();
         while !bytes.is_empty() {
@@ -49,7 +49,7 @@ impl Kept {
         }
     }
 
-    /// Takes so many bytes, at most all, off the front.
+    /// Removes `count` bytes from the front. `count` must not exceed the queue's length.
     pub fn forget(&mut self, count: usize) {
         self.length -= count;
         self.start += count;
@@ -68,7 +68,7 @@ impl Kept {
         }
     }
 
-    /// The bytes of a range, or as many as fit in `slices`. Gives how many slices there are.
+    /// Fills `slices` with as much of `range` as fits. Returns the number of slices used.
     pub fn slices<'a>(&'a self, range: Range<usize>, slices: &mut [IoSlice<'a>]) -> usize {
         let (mut at, end) = (self.start + range.start, self.start + range.end);
         let mut count = 0;
@@ -83,7 +83,7 @@ impl Kept {
         count
     }
 
-    /// Gives memory back.
+    /// Frees surplus empty chunks.
     pub fn trim(&mut self) {
         self.spare.truncate(SPARE_IDLE);
     }
@@ -93,7 +93,7 @@ impl Kept {
 mod tests {
     use super::*;
 
-    /// Everything from `from` on.
+    /// Copies the queue's contents from offset `from`, using at most `slices` slices.
     fn bytes(kept: &Kept, from: usize, slices: usize) -> Vec<u8> {
         let mut found = vec![IoSlice::new(&[]); slices];
         let count = kept.slices(from..kept.len(), &mut found);
@@ -123,7 +123,7 @@ mod tests {
                 bytes(&kept, from, 10_000),
                 model.range(from..).copied().collect::<Vec<_>>()
             );
-            // What does not fit in two is not lost, but left.
+            // Two slices yield a prefix; the rest stays queued.
             let few = bytes(&kept, from, 2);
             assert!(model.range(from..).take(few.len()).eq(&few));
             assert!(kept.spare.len() <= SPARE_MAX);

@@ -1,18 +1,22 @@
-//! One end of a session that survives its connections: a pure state machine.
+//! A pure state machine for one end of a session that survives reconnections.
 //!
-//! Frames are cut into pieces, pieces are numbered in both directions, acknowledged cumulatively and kept until they are; a new
-//! connection goes on where the peer says it got to. So every frame arrives exactly once, and in order. It never reads a
-//! clock or a socket: [`Time`] is an argument, bytes go in and out.
+//! Frames are split into fragments. In each direction, fragments are numbered, acknowledged cumulatively and
+//! retained until acknowledged; a new connection resumes from the position that the peer reports. So every
+//! frame arrives exactly once and in order. The state machine never reads a clock or a socket: [`Time`] is an
+//! argument, and bytes are passed in and out.
 //!
-//! * Connections: [`Core::up`] when one has been made and the first words ([`proof`]) exchanged, [`Core::down`] when it is lost.
-//! * Input: [`Core::receive`] for bytes, [`Core::handle_timeout`] at [`Core::next_timeout`], [`Core::send`] for a frame if [`Core::has_room`],
-//!   [`Core::close`] for the end.
-//! * Output: [`Core::transmit`] and [`Core::transmitted`] for bytes, [`Core::next_frame`] for frames, [`Core::phase`].
+//! * Connections: [`Core::up`] after connecting and completing the handshake ([`proof`]), [`Core::down`] when
+//!   the connection is lost.
+//! * Input: [`Core::receive`] for bytes, [`Core::handle_timeout`] at [`Core::next_timeout`], [`Core::send`]
+//!   for a frame if [`Core::has_room`], [`Core::close`] to end the session.
+//! * Output: [`Core::transmit`] and [`Core::transmitted`] for bytes, [`Core::next_frame`] for frames,
+//!   [`Core::phase`].
 //!
-//! After an error the session is dead: the peer does not keep to the protocol.
+//! An error means that the peer violated the protocol, and is fatal to the session.
 //!
-//! **What overtakes what** is said in [`Class`], **bounds** in [`Limits`]. Kept pieces are bounded by the peer's window, since a frame
-//! is begun only when the peer has room for it; so are the frames that wait to be taken here.
+//! [`Class`] defines the **reordering rules** and [`Limits`] the **bounds**. A frame is started only when it
+//! fits in the receiver's window, so the window bounds both the retained fragments and the frames waiting to
+//! be consumed.
 
 pub mod greeting;
 mod inbox;
@@ -37,54 +41,55 @@ use proof::Agreed;
 use pulse::{Due, Pulse};
 use record::{Head, RecordKind};
 
-/// A time, since a moment that one end has chosen.
+/// A timestamp, relative to an origin that each end chooses for itself.
 pub type Time = Duration;
 
-/// Slices that the connection is given at a time.
+/// Maximum number of slices in one vectored write.
 pub const SLICES: usize = 8;
 
-/// Bytes of records other than pieces that may wait for the connection.
+/// Maximum size of the queue of unsent control records.
 const URGENT_BYTES_MAX: usize = 4 << 10;
 
 /// How a frame may be reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// In order with all others of this class; overtakes data frames. Everything but what the other two are for.
+    /// The default class: delivered in order with other ordered frames, but may overtake data frames.
     Ordered,
-    /// Bulk that somebody waits for and that nothing sent later depends on: a file's data that the node has asked for. What is sent
-    /// later may overtake it; it overtakes no ordered frame, and no data frame of the same stream.
+    /// Bulk data that a process is waiting for and no later frame depends on, such as requested file
+    /// contents. Later frames may overtake it. It never overtakes an ordered frame or a data frame of the
+    /// same stream.
     Data {
-        /// Whom it is for. Streams share the link evenly.
+        /// Identifies the recipient. Streams share the link's bandwidth evenly.
         stream: u32,
     },
-    /// Ordered, and overtakes nothing: an invalidation of what data frames before it have brought.
+    /// An ordered frame that overtakes nothing. Used to invalidate the contents of earlier data frames.
     Fence,
 }
 
-/// Bounds and times of one end.
+/// Buffer limits and timeouts for one end of a session.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Bytes of frames that this end has room for, begun and not taken.
+    /// The receive window: maximum total size of incoming frames that are started but not yet consumed.
     pub window_bytes: usize,
-    /// Bytes of ordered frames that wait to be sent.
+    /// Maximum total size of ordered frames queued for sending.
     pub ordered_bytes_max: usize,
-    /// Bytes of data frames that wait to be sent.
+    /// Maximum total size of data frames queued for sending.
     pub data_bytes_max: usize,
-    /// A frame of at most so many bytes may come in while larger ones have to wait...
+    /// Maximum size of a frame that may use `small_reserve_bytes` while larger frames have to wait.
     pub small_bytes_max: usize,
-    /// ...as long as there are no more than so many bytes too many.
+    /// Queue space beyond `ordered_bytes_max` that only small frames may use.
     pub small_reserve_bytes: usize,
-    /// Bytes cut ahead of the connection.
+    /// Limit on the bytes that are fragmented but not yet written to the connection.
     pub ahead_bytes_max: usize,
-    /// Bytes of a piece, at most 60 KiB.
+    /// Maximum fragment size, at most 60 KiB.
     pub piece_bytes_max: usize,
-    /// Bytes that a lane or stream sends in its turn.
+    /// Round-robin quantum: the bytes that the ordered queue or a stream may send per turn.
     pub quantum_bytes: usize,
-    /// Between two pings.
+    /// Time between pings.
     pub ping_interval: Duration,
-    /// A connection on which nothing comes for so long is lost.
+    /// Time without input after which a connection is considered lost.
     pub silence_max: Duration,
-    /// A session without a connection for so long is dead.
+    /// Time without a connection after which the session is dead.
     pub grace: Duration,
 }
 
@@ -106,100 +111,100 @@ impl Default for Limits {
     }
 }
 
-/// What the peer did that it must not do.
+/// A protocol violation by the peer.
 #[derive(Debug, Error, PartialEq, Eq, Clone, Copy)]
 pub enum ProtocolError {
-    /// A record.
+    /// A record is invalid.
     #[error("the other side sent a record {0}")]
     Record(&'static str),
-    /// A frame.
+    /// A frame header is invalid.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A piece is missing.
+    /// A fragment is missing from the sequence.
     #[error("the other side sent piece {got} where {expected} was next")]
     Gap {
-        /// The number that was next.
+        /// The expected sequence number.
         expected: u64,
-        /// The number that came.
+        /// The received sequence number.
         got: u64,
     },
-    /// It acknowledges what was not sent, or asks for what it has acknowledged.
+    /// The peer acknowledged unsent data, or asked again for data it had acknowledged.
     #[error("the other side acknowledges what was not sent, or has forgotten what it acknowledged")]
     Acknowledgement,
-    /// It sends more than there is room for.
+    /// The peer exceeded the receive window.
     #[error("the other side exceeded the receive window")]
     Window,
-    /// The first words of a connection.
+    /// A handshake message is invalid.
     #[error("the other side's handshake is malformed")]
     FirstWords,
-    /// It does not know the session's secret.
+    /// The peer does not know the session secret.
     #[error("the other side does not know the session's secret")]
     Secret,
 }
 
-/// Where a session stands.
+/// The connection state of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// There is no connection since then.
+    /// Disconnected since the given time.
     Down(Time),
-    /// There is one.
+    /// Connected.
     Up,
-    /// The peer has ended the session in an orderly way; what it sent before can still be taken.
+    /// The peer closed the session cleanly. Frames it sent earlier can still be read.
     Closed,
-    /// There was no connection for the grace time.
+    /// The grace period expired without a connection.
     Dead,
 }
 
-/// What [`Core::handle_timeout`] finds.
+/// The result of [`Core::handle_timeout`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Timeout {
-    /// Nothing that concerns others.
+    /// The connection state is unchanged.
     Nothing,
-    /// The connection is lost: give it up, and say [`Core::down`].
+    /// The connection timed out. The caller must drop it and call [`Core::down`].
     Lost,
-    /// The grace time is over.
+    /// The grace period has expired.
     Dead,
 }
 
-/// What went over a link so far, and what is under way.
+/// A link's traffic counters and current queue sizes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Frames that this end was given to send.
+    /// Number of frames submitted for sending.
     pub frames_out: u64,
     /// Bytes written to connections.
     pub bytes_out: u64,
-    /// Frames that were taken at this end.
+    /// Number of frames received and consumed.
     pub frames_in: u64,
     /// Bytes read from connections.
     pub bytes_in: u64,
-    /// Bytes sent or about to be, not acknowledged.
+    /// Unacknowledged bytes, either sent or about to be sent.
     pub unacknowledged_bytes: usize,
-    /// Bytes of frames that wait to be sent.
+    /// Total size of the frames queued for sending.
     pub waiting_bytes: usize,
-    /// How often the session went on with a new connection.
+    /// Number of times the session resumed on a new connection.
     pub resumes: u64,
 }
 
-/// See the module.
+/// The state machine for one end of a resumable session.
 #[derive(Debug)]
 pub struct Core {
     limits: Limits,
     phase: Phase,
-    /// The attempt that the connection is.
+    /// The attempt number of the latest accepted connection.
     epoch: u64,
     outbox: Outbox,
     inbox: Inbox,
     pulse: Pulse,
-    /// Records that are not numbered, and how much of them was sent.
+    /// Queued control records, which have no sequence numbers, and how many of their bytes have been sent.
     urgent: Vec<u8>,
     urgent_sent: usize,
-    /// This end closes: 1 it wants to, 2 the record is on its way.
+    /// Progress of a local close. 0: open; 1: requested; 2: close record queued.
     closing: u8,
     traffic: Traffic,
 }
 
 impl Core {
-    /// An end of a new session, which has no connection yet.
+    /// Creates one end of a new session, initially disconnected.
     pub fn new(limits: Limits, now: Time) -> Self {
         Self {
             phase: Phase::Down(now),
@@ -215,22 +220,22 @@ impl Core {
         }
     }
 
-    /// The limits.
+    /// Returns the configured limits.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// Where the session stands.
+    /// Returns the session's connection state.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Pieces received, for the first words of a new connection.
+    /// Returns the number of fragments received, for the handshake on a new connection.
     pub fn received(&self) -> u64 {
         self.inbox.received()
     }
 
-    /// Counts.
+    /// Returns the traffic counters.
     pub fn traffic(&self) -> Traffic {
         Traffic {
             unacknowledged_bytes: self.outbox.kept_bytes(),
@@ -239,38 +244,38 @@ impl Core {
         }
     }
 
-    /// Bytes of frames that wait to be sent.
+    /// Returns the total size of the frames queued for sending.
     pub fn waiting_bytes(&self) -> usize {
         self.outbox.waiting_bytes()
     }
 
-    /// Bytes sent, or cut to be sent, that the peer has not acknowledged.
+    /// Returns the size of all unacknowledged fragments, whether sent yet or not.
     pub fn kept_bytes(&self) -> usize {
         self.outbox.kept_bytes()
     }
 
-    /// The smoothed and the least round trip.
+    /// Returns the smoothed and minimum round-trip time.
     pub fn round_trip(&self) -> Option<(Duration, Duration)> {
         self.pulse.round_trip()
     }
 
-    /// How many round trips have been measured.
+    /// Returns the number of round-trip samples.
     pub fn round_trip_count(&self) -> u64 {
         self.pulse.count()
     }
 
-    /// For how long nothing has come from the peer, on whatever connection.
+    /// Returns the time since data last arrived from the peer, on any connection.
     pub fn silent(&self, now: Time) -> Duration {
         self.pulse.silent(now)
     }
 
-    /// Bytes that this end holds, in both directions.
+    /// Returns the number of bytes buffered at this end, in both directions.
     pub fn held_bytes(&self) -> usize {
         self.outbox.kept_bytes() + self.outbox.waiting_bytes() + self.inbox.held_bytes() + self.urgent.len()
     }
 
-    /// A connection has been made and the first words exchanged. One that there was is over with this. False if it is an
-    /// older attempt than the one before, or the session has ended: it is not to be used.
+    /// Switches to a connection whose handshake is complete, replacing any current connection. Returns false
+    /// if its epoch is stale or the session has ended; the caller must then drop it.
     pub fn up(&mut self, now: Time, agreed: &Agreed) -> Result<bool, ProtocolError> {
         if self.is_over() || agreed.epoch <= self.epoch {
             return Ok(false);
@@ -282,13 +287,13 @@ impl Core {
         self.epoch = agreed.epoch;
         if agreed.epoch > Agreed::EPOCH_FIRST {
             self.traffic.resumes += 1;
-            // What was said of it may have been lost.
+            // The last credit update may have been lost.
             self.tell_taken();
         }
         Ok(true)
     }
 
-    /// The connection is lost.
+    /// Records that the connection was lost.
     pub fn down(&mut self, now: Time) {
         if self.phase == Phase::Up {
             self.stop(now);
@@ -307,12 +312,14 @@ impl Core {
         matches!(self.phase, Phase::Closed | Phase::Dead)
     }
 
-    /// Whether a frame with a payload of so many bytes can be sent now; otherwise it can when the peer has taken others.
+    /// Returns true if a frame with `length` payload bytes can be queued now. Space is freed as the peer
+    /// consumes earlier frames.
     pub fn has_room(&self, class: Class, length: usize) -> bool {
         self.outbox.has_room(class, length)
     }
 
-    /// Sends a frame whose payload is the concatenation of `parts`, and for which there is [room](Self::has_room).
+    /// Queues a frame whose payload is the concatenation of `parts`. The caller must first check for [queue
+    /// space](Self::has_room).
     pub fn send(&mut self, class: Class, kind: Kind, id: u64, parts: &[&[u8]]) -> Result<(), FrameError> {
         let length = parts.iter().map(|part| part.len()).sum();
         let head = frame::encode_head(kind, id, length)?;
@@ -323,17 +330,17 @@ impl Core {
         Ok(())
     }
 
-    /// Nothing more will be sent: the peer is told when all that was has gone.
+    /// Closes the sending side. The close record is sent after all queued frames.
     pub fn close(&mut self) {
         self.closing = self.closing.max(1);
     }
 
-    /// Whether everything up to the peer's being told has been given to the connection.
+    /// Returns true once all output, including the close record, has been written to the connection.
     pub fn is_closed(&self) -> bool {
         self.closing == 2 && self.urgent.is_empty()
     }
 
-    /// Takes bytes of the connection.
+    /// Processes bytes read from the connection.
     pub fn receive(&mut self, now: Time, bytes: &[u8]) -> Result<(), ProtocolError> {
         if self.phase != Phase::Up {
             return Ok(());
@@ -355,7 +362,7 @@ impl Core {
                 Some(Heard::Credit(taken)) => outbox.credited(taken)?,
                 Some(Heard::Pong(number)) => pulse.answered(number, now),
                 Some(Heard::Close) => closed = true,
-                // If there are several, nobody waits for the earlier ones any more.
+                // Answer only the latest ping; the peer no longer waits for earlier ones.
                 Some(Heard::Ping(number)) => ping = Some(number),
             }
             Ok(())
@@ -371,7 +378,7 @@ impl Core {
         Ok(())
     }
 
-    /// The next frame that has come.
+    /// Dequeues the next received frame.
     pub fn next_frame(&mut self) -> Option<Frame> {
         let frame = self.inbox.next_frame()?;
         self.traffic.frames_in += 1;
@@ -381,12 +388,12 @@ impl Core {
         Some(frame)
     }
 
-    /// Whether a frame has come.
+    /// Returns true if a received frame is queued.
     pub fn has_frame(&self) -> bool {
         self.inbox.has_frame()
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is due, if ever.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) is next due, if ever.
     pub fn next_timeout(&self) -> Option<Time> {
         match self.phase {
             Phase::Up => Some(self.pulse.next()),
@@ -395,7 +402,7 @@ impl Core {
         }
     }
 
-    /// Time has passed.
+    /// Handles expired timers: ping, connection timeout and grace period.
     pub fn handle_timeout(&mut self, now: Time) -> Timeout {
         match self.phase {
             Phase::Up => match self.pulse.due(now) {
@@ -418,8 +425,8 @@ impl Core {
         Timeout::Nothing
     }
 
-    /// The next bytes for the connection, in the first of the slices; none if there is nothing to send. What of them was sent is to be told by
-    /// [`transmitted`](Self::transmitted) before anything else is done.
+    /// Returns the next bytes to write to the connection; unused trailing slices are empty. Report the amount
+    /// written with [`transmitted`](Self::transmitted) before calling any other method.
     pub fn transmit(&mut self) -> [IoSlice<'_>; SLICES] {
         let mut slices = [IoSlice::new(&[]); SLICES];
         if self.phase != Phase::Up {
@@ -441,7 +448,7 @@ impl Core {
         slices
     }
 
-    /// The connection has taken so many of the bytes that [`transmit`](Self::transmit) gave.
+    /// Records that `count` of the bytes from [`transmit`](Self::transmit) were written.
     pub fn transmitted(&mut self, mut count: usize) {
         self.traffic.bytes_out += count as u64;
         if !self.urgent.is_empty() && self.outbox.at_boundary() {
@@ -459,7 +466,8 @@ impl Core {
     fn tell(&mut self, kind: RecordKind, number: u64) {
         let full = self.urgent.len() >= URGENT_BYTES_MAX && kind != RecordKind::Close;
         if full || self.closing == 2 {
-            // The peer does not read, and will be told when it does; or it has been told all.
+            // Either the peer is not reading and gets an update once it does, or the close record is already
+            // queued.
             return;
         }
         self.inbox.told_received();

@@ -1,16 +1,16 @@
-//! What is to be sent: frames that wait, the order in which they are cut into pieces, and the pieces that are kept until the
-//! peer has acknowledged them.
+//! The send side of a session: queues frames, schedules their fragmentation, and retains fragments until they
+//! are acknowledged.
 //!
-//! Frames wait in lanes. The *ordered* lane is a queue. *Data* frames wait in one queue per stream (the process they are for).
-//! Pieces are cut from the lanes only as the connection takes them, so that a small frame never has more in front of it than
-//! [`Limits::ahead_bytes_max`] of somebody's bulk. Between the ordered lane and the streams, and among the streams, it is deficit round robin:
-//! each gets its quantum of bytes in turn.
+//! *Ordered* frames share one queue. *Data* frames have one queue per stream (the receiving process). Frames
+//! are fragmented only as fast as the connection accepts data, so a small frame never waits behind more than
+//! [`Limits::ahead_bytes_max`] of bulk data. Deficit round robin schedules between the ordered queue and the
+//! streams, and among the streams: each gets its quantum of bytes in turn.
 //!
-//! * A data frame is begun when every ordered frame that was there before it has been sent: it overtakes nothing.
+//! * A data frame starts only after all earlier ordered frames have been sent, so it never overtakes them.
 //! * Ordered frames overtake data frames.
-//! * A *fence* is an ordered frame that overtakes nothing either.
+//! * A *fence* is an ordered frame that overtakes nothing.
 //!
-//! A frame is begun when the peer has room for the whole of it, so every frame that was begun can be finished.
+//! A frame starts only when all of it fits in the peer's window, so every started frame can be finished.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -22,18 +22,19 @@ use super::record::{FIRST, HEAD_BYTES, Head, LAST};
 use super::{Class, Limits, ProtocolError};
 use crate::frame::HEADER_BYTES;
 
-/// A frame that has not been cut whole.
+/// A queued frame that is not yet fully fragmented.
 #[derive(Debug)]
 struct Waiting {
-    /// The frame with its header.
+    /// The encoded frame, including its header.
     bytes: Vec<u8>,
-    /// How much of it has been cut.
+    /// Number of bytes already fragmented.
     cut: usize,
-    /// Where the peer puts its pieces together; 0 is the ordered lane's own.
+    /// The peer's reassembly slot for this frame; 0 for ordered frames.
     slot: u32,
-    /// Of a data frame: ordered frames that have to be finished before it is begun, counted from the session's beginning.
+    /// For a data frame: the number of ordered frames, counted from session start, that must finish before it
+    /// starts.
     after: u64,
-    /// It counts among the ordered frames.
+    /// The frame is counted in `ordered_in` and `ordered_out`.
     ordered: bool,
 }
 
@@ -43,56 +44,56 @@ impl Waiting {
     }
 }
 
-/// Data frames for one receiver.
+/// The queue of data frames for one receiver.
 #[derive(Debug)]
 struct Stream {
     key: u32,
     frames: VecDeque<Waiting>,
-    /// Bytes it may still send in this round.
+    /// Bytes that the stream may still send in this round.
     deficit: usize,
 }
 
-/// Which lane the next piece is from.
+/// The queue that supplies the next fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Ordered,
     Data,
-    /// Nothing may be cut now.
+    /// No frame is eligible now.
     Nothing,
 }
 
-/// See the module.
+/// Send-side state of a session.
 #[derive(Debug)]
 pub struct Outbox {
     limits: Limits,
     ordered: VecDeque<Waiting>,
     ordered_bytes: usize,
-    /// Bytes that the ordered lane may still send before a stream has its turn.
+    /// Bytes that the ordered queue may still send before a stream gets a turn.
     ordered_deficit: usize,
-    /// Streams that have frames, in the order of their turns.
+    /// Streams with queued frames, in round-robin order.
     streams: VecDeque<Stream>,
     data_bytes: usize,
-    /// Ordered frames that ever came in, and that were cut whole.
+    /// Cumulative counts of ordered frames queued and fully fragmented.
     ordered_in: u64,
     ordered_out: u64,
     slot_last: u32,
-    /// Records of pieces: sent and not acknowledged, then not sent.
+    /// Fragment records: first those sent but unacknowledged, then the unsent ones.
     kept: Kept,
-    /// Their lengths.
+    /// The length of each record in `kept`.
     lengths: VecDeque<u32>,
-    /// The number of the first of them.
+    /// The sequence number of the first record in `kept`.
     base: u64,
-    /// How many of them were sent whole on this connection, and their bytes.
+    /// Count and total size of the records in `kept` that were fully sent on this connection.
     sent: usize,
     sent_bytes: usize,
-    /// How much of the next one was sent.
+    /// Bytes already sent of the current, partially sent record.
     sent_part: usize,
-    /// The number after the last piece that was sent whole, on any connection.
+    /// One past the highest sequence number fully sent on any connection.
     reached: u64,
-    /// Bytes of frames begun, ever, and of those that the peer says have been taken.
+    /// Cumulative sizes of the frames started, and of those the peer reports as consumed.
     begun_bytes: u64,
     taken_bytes: u64,
-    /// Bytes that the peer has room for.
+    /// The peer's receive window in bytes.
     window: u64,
 }
 
@@ -121,17 +122,18 @@ impl Outbox {
         }
     }
 
-    /// Whether a frame of so many bytes may come in now.
+    /// Returns true if a frame with `length` payload bytes can be queued now.
     pub fn has_room(&self, class: Class, length: usize) -> bool {
         let length = length + HEADER_BYTES;
         let (held, max) = match class {
             Class::Data { .. } => (self.data_bytes, self.limits.data_bytes_max),
-            // A small frame need not wait for room behind large ones.
+            // The reserve keeps small frames from waiting for space behind large ones.
             _ if length <= self.limits.small_bytes_max => (
                 self.ordered_bytes,
                 self.limits.ordered_bytes_max + self.limits.small_reserve_bytes,
             ),
-            // What has been cut and not sent counts too: who waits for its going has the next frame cut at once, and not copied twice.
+            // Count unsent fragments too. A writer that waits for them to drain gets its frame fragmented
+            // directly, which saves a copy.
             _ => (
                 self.ordered_bytes + self.unsent_bytes(),
                 self.limits.ordered_bytes_max,
@@ -140,7 +142,7 @@ impl Outbox {
         held == 0 || held + length <= max
     }
 
-    /// Takes a frame in, for which there is [room](Self::has_room).
+    /// Queues a frame. The caller must first check for [queue space](Self::has_room).
     pub fn push(
         &mut self,
         class: Class,
@@ -157,7 +159,7 @@ impl Outbox {
             && fits
             && self.fits_window(length)
         {
-            // The common case: it is cut at once, since nothing that comes later goes before it.
+            // Common case: no later frame can overtake this one, so fragment it immediately.
             self.ordered_in += 1;
             self.ordered_out += 1;
             self.begun_bytes += length as u64;
@@ -199,35 +201,35 @@ impl Outbox {
         }
     }
 
-    /// All data frames become ordered ones.
+    /// Moves all data frames to the ordered queue.
     fn put_in_order(&mut self) {
         self.ordered_bytes += self.data_bytes;
         self.data_bytes = 0;
         for frame in self.streams.drain(..).flat_map(|stream| stream.frames) {
             match frame.cut {
                 0 => self.ordered.push_back(frame),
-                // Those that were begun go first: the room that they have at the peer may be what others wait for.
+                // Started frames go first: they occupy window space that other frames may be waiting for.
                 _ => self.ordered.push_front(frame),
             }
         }
     }
 
-    /// Nothing waits to be cut.
+    /// Returns true if no frame is waiting to be fragmented.
     pub fn is_idle(&self) -> bool {
         self.ordered.is_empty() && self.streams.is_empty()
     }
 
-    /// Nothing waits to be cut or sent.
+    /// Returns true if all frames have been fragmented and sent.
     pub fn is_flushed(&self) -> bool {
         self.is_idle() && self.unsent_bytes() == 0
     }
 
-    /// Bytes kept for the peer's acknowledgement.
+    /// Returns the number of bytes retained until the peer acknowledges them.
     pub fn kept_bytes(&self) -> usize {
         self.kept.len()
     }
 
-    /// Bytes that wait to be cut.
+    /// Returns the number of bytes waiting to be fragmented.
     pub fn waiting_bytes(&self) -> usize {
         self.ordered_bytes + self.data_bytes
     }
@@ -237,12 +239,12 @@ impl Outbox {
     }
 
     fn fits_window(&self, length: usize) -> bool {
-        // What is longer than the whole window goes alone.
+        // A frame larger than the whole window is sent alone.
         let outstanding = self.begun_bytes - self.taken_bytes;
         outstanding == 0 || outstanding + length as u64 <= self.window
     }
 
-    /// Cuts pieces, as many as are wanted ahead of the connection.
+    /// Fragments eligible frames until `ahead_bytes_max` bytes are ready to send.
     pub fn cut(&mut self, received: u64) {
         while self.unsent_bytes() < self.limits.ahead_bytes_max {
             match self.next() {
@@ -261,7 +263,7 @@ impl Outbox {
                     }
                 }
                 Next::Data => {
-                    // The stream in front, which `next` has seen to be able to.
+                    // `next` has checked that the front stream is eligible.
                     let Some(mut stream) = self.streams.pop_front() else {
                         break;
                     };
@@ -275,7 +277,7 @@ impl Outbox {
                     }
                     stream.deficit = stream.deficit.saturating_sub(length);
                     if stream.frames.is_empty() {
-                        // Its turn is over, and so is its deficit.
+                        // Drop the empty stream along with its deficit.
                     } else if stream.deficit > 0 {
                         self.streams.push_front(stream);
                     } else {
@@ -288,12 +290,12 @@ impl Outbox {
         }
     }
 
-    /// Whose turn it is. If it is the streams', the one in front can be cut.
+    /// Selects the queue to serve next. For `Data`, the eligible stream is at the front of `streams`.
     fn next(&mut self) -> Next {
         let ordered = match self.ordered.front() {
             None => Next::Nothing,
             Some(frame) if frame.cut > 0 || self.fits_window(frame.bytes.len()) => Next::Ordered,
-            // The peer has to take something first. No other frame may be begun meanwhile, or this one would wait for ever.
+            // The window is too full. Start no other frame meanwhile, or this one could starve.
             Some(_) => {
                 return match self.find_stream(false) {
                     true => Next::Data,
@@ -310,7 +312,8 @@ impl Outbox {
         }
     }
 
-    /// Brings a stream that can be cut to the front; with frames that have not been begun only if `may_begin`.
+    /// Rotates an eligible stream to the front and returns whether there is one. Unstarted frames are
+    /// eligible only if `may_begin`.
     fn find_stream(&mut self, may_begin: bool) -> bool {
         for _ in 0..self.streams.len() {
             let ready = self
@@ -329,7 +332,7 @@ impl Outbox {
         false
     }
 
-    /// Cuts the next piece of a frame; its bytes.
+    /// Produces the next fragment of a frame and returns its length.
     fn cut_piece(&mut self, frame: &mut Waiting, received: u64) -> usize {
         let length = frame.rest().min(self.limits.piece_bytes_max);
         let mut flags = 0;
@@ -346,7 +349,7 @@ impl Outbox {
         length
     }
 
-    /// Cuts a whole frame from its parts.
+    /// Fragments a whole frame directly from its parts.
     fn keep_whole(&mut self, length: usize, head: &[u8; HEADER_BYTES], parts: &[&[u8]], received: u64) {
         let all = std::iter::once(&head[..]).chain(parts.iter().copied());
         let (mut left, mut room, mut flags) = (length, 0, FIRST);
@@ -369,7 +372,7 @@ impl Outbox {
         }
     }
 
-    /// Gives memory back. There is a time for that when nothing much goes on.
+    /// Frees spare buffers. Intended for quiet periods.
     pub fn trim(&mut self) {
         self.kept.trim();
     }
@@ -381,12 +384,13 @@ impl Outbox {
             .extend(Head::piece(flags, length, slot, number, received).as_bytes());
     }
 
-    /// Whether the connection is between two records.
+    /// Returns true if no record is partially sent.
     pub fn at_boundary(&self) -> bool {
         self.sent_part == 0
     }
 
-    /// The next bytes for the connection, as many as `slices` hold: of the record that it is within if `only_this`, else all.
+    /// Fills `slices` with as many unsent bytes as fit. With `only_this`, stops at the end of the current
+    /// record.
     pub fn unsent<'a>(&'a self, only_this: bool, slices: &mut [IoSlice<'a>]) {
         let start = self.sent_bytes + self.sent_part;
         let end = match (only_this, self.lengths.get(self.sent)) {
@@ -396,7 +400,7 @@ impl Outbox {
         self.kept.slices(start..end, slices);
     }
 
-    /// The connection has taken so many of them.
+    /// Records that `count` more bytes were written to the connection.
     pub fn mark_sent(&mut self, mut count: usize) {
         while let Some(length) = self.lengths.get(self.sent) {
             let rest = *length as usize - self.sent_part;
@@ -413,12 +417,12 @@ impl Outbox {
         debug_assert_eq!(count, 0);
     }
 
-    /// The peer has received this many pieces.
+    /// Processes a cumulative acknowledgement of `received` fragments.
     pub fn acknowledged(&mut self, received: u64) -> Result<(), ProtocolError> {
         if received > self.reached {
             return Err(ProtocolError::Acknowledgement);
         }
-        // It may have been said before what has been heard already, or be of pieces that are being sent again.
+        // The acknowledgement may be outdated, or cover fragments that are being retransmitted.
         let count = received.saturating_sub(self.base).min(self.sent as u64);
         self.forget(count as usize);
         Ok(())
@@ -435,7 +439,7 @@ impl Outbox {
         self.sent_bytes -= bytes;
     }
 
-    /// The peer says that so many bytes of frames have been taken.
+    /// Processes a credit update: the peer has consumed `taken` frame bytes in total.
     pub fn credited(&mut self, taken: u64) -> Result<(), ProtocolError> {
         if taken > self.begun_bytes {
             return Err(ProtocolError::Acknowledgement);
@@ -444,7 +448,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// A new connection, to a peer that has received so many pieces: what comes after them is sent again.
+    /// Rewinds for a new connection, so that all fragments after the first `received` are retransmitted.
     pub fn restart(&mut self, received: u64, window: u64) -> Result<(), ProtocolError> {
         let count = received
             .checked_sub(self.base)

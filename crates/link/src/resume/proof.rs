@@ -1,12 +1,14 @@
-//! The first words inside a connection: a session is made, or resumed by who knows its secret.
+//! Handshake messages that create a session, or resume it by proving knowledge of its secret.
 //!
-//! New: home sends [`Begin`]; the node answers with [`Begun`], which brings the session's id and secret.
+//! New session: home sends [`Begin`], and the node replies with [`Begun`], which carries the session id and
+//! secret.
 //!
-//! Resumed: home sends [`Resume`], the node [`Challenge`], home [`Proof`]. Both prove the secret by an HMAC-SHA-256 over both
-//! nonces and all that was said. The *epoch* counts home's attempts: of two connections to a session the one of the higher epoch is
-//! right, whichever comes first. The node goes on with its old connection until the proof has come.
+//! Resumption: home sends [`Resume`], the node [`Challenge`], home [`Proof`]. Each side authenticates with an
+//! HMAC-SHA-256 over the transcript, including both nonces. The *epoch* counts home's attempts: of two
+//! connections to a session, the higher epoch wins, whichever arrives first. The node keeps using its old
+//! connection until it has the proof.
 //!
-//! All messages have a fixed length, so nothing that comes after them is touched.
+//! All messages have a fixed length, so no data after them is consumed.
 
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::{Limits, ProtocolError};
 use crate::preamble::SessionId;
 
-/// What only the two ends of a session know.
+/// The secret shared by the two ends of a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
 
@@ -27,17 +29,17 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// Numbers that nobody can have foreseen.
+/// An unpredictable random value for one handshake.
 pub type Nonce = [u8; 32];
 
-/// What both ends know of each other when the first words have been exchanged.
+/// The connection parameters established by the session handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Agreed {
-    /// The attempt that this connection is.
+    /// The attempt number of this connection.
     pub epoch: u64,
-    /// Pieces that the peer has received.
+    /// Number of frame fragments that the peer has received.
     pub received: u64,
-    /// Bytes of frames that the peer has room for.
+    /// The peer's receive window in bytes.
     pub window: u64,
 }
 
@@ -46,17 +48,17 @@ impl Agreed {
     pub const EPOCH_FIRST: u64 = 1;
 }
 
-/// Home asks for a session.
+/// Home's request for a new session.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Begin {
     kind: U64,
     window: U64,
-    /// How long the node should wait for home to come back, milliseconds.
+    /// How long the node should wait for home to reconnect, in milliseconds.
     grace_ms: U64,
 }
 
-/// The node gives one.
+/// The node's reply that grants a new session.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Begun {
@@ -66,7 +68,7 @@ pub struct Begun {
     secret: [u8; 32],
 }
 
-/// Home wants to go on.
+/// Home's request to resume a session.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Resume {
@@ -77,7 +79,7 @@ pub struct Resume {
     nonce: Nonce,
 }
 
-/// The node proves itself, and asks home to.
+/// The node's proof of the session secret, with a nonce for home's proof.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Challenge {
@@ -88,7 +90,7 @@ pub struct Challenge {
     proof: [u8; 32],
 }
 
-/// Home proves itself.
+/// Home's proof of the session secret.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Proof {
@@ -110,7 +112,7 @@ fn expect(kind: U64, wanted: u64) -> Result<(), ProtocolError> {
 }
 
 impl Begin {
-    /// What home says.
+    /// Creates home's request for a new session.
     pub fn new(limits: &Limits) -> Self {
         Self {
             kind: U64::new(BEGIN),
@@ -119,7 +121,8 @@ impl Begin {
         }
     }
 
-    /// What the node makes of it: the peer's state, and how long home wants to be waited for.
+    /// Validates the request on the node. Returns the connection parameters and the grace period that home
+    /// wants.
     pub fn accept(&self) -> Result<(Agreed, Duration), ProtocolError> {
         expect(self.kind, BEGIN)?;
         let agreed = Agreed {
@@ -132,7 +135,7 @@ impl Begin {
 }
 
 impl Begun {
-    /// What the node says.
+    /// Creates the node's reply for a new session.
     pub fn new(limits: &Limits, session: SessionId, secret: Secret) -> Self {
         Self {
             kind: U64::new(BEGUN),
@@ -142,7 +145,7 @@ impl Begun {
         }
     }
 
-    /// What home makes of it.
+    /// Validates the reply at home. Returns the connection parameters, session id and secret.
     pub fn accept(&self) -> Result<(Agreed, SessionId, Secret), ProtocolError> {
         expect(self.kind, BEGUN)?;
         let agreed = Agreed {
@@ -155,7 +158,7 @@ impl Begun {
 }
 
 impl Resume {
-    /// What home says, which has received so many pieces.
+    /// Creates a resume request. `received` is the number of fragments that home has received.
     pub fn new(limits: &Limits, epoch: u64, received: u64, nonce: Nonce) -> Self {
         Self {
             kind: U64::new(RESUME),
@@ -166,7 +169,7 @@ impl Resume {
         }
     }
 
-    /// The node's answer, which has received so many pieces.
+    /// Creates the node's challenge. `received` is the number of fragments that the node has received.
     pub fn challenge(
         &self,
         limits: &Limits,
@@ -187,7 +190,7 @@ impl Resume {
         Ok(challenge)
     }
 
-    /// Home looks at the node's answer, and answers.
+    /// Verifies the node's challenge and creates home's proof.
     pub fn prove(&self, challenge: &Challenge, secret: &Secret) -> Result<(Proof, Agreed), ProtocolError> {
         expect(challenge.kind, CHALLENGE)?;
         hmac::verify(&key(secret), &said(self, challenge, b"node"), &challenge.proof)
@@ -206,7 +209,7 @@ impl Resume {
         Ok((proof, agreed))
     }
 
-    /// The node looks at home's proof.
+    /// Verifies home's proof on the node.
     pub fn accept(
         &self,
         challenge: &Challenge,
@@ -228,7 +231,7 @@ fn key(secret: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
 
-/// Everything that was said, but for the proofs, and who proves it.
+/// Builds the HMAC input: the handshake transcript without proofs, followed by the prover's role.
 fn said(resume: &Resume, challenge: &Challenge, who: &[u8; 4]) -> Vec<u8> {
     let challenge = Challenge {
         proof: [0; 32],
@@ -261,7 +264,8 @@ mod tests {
             resume.accept(&challenge, &proof, &other).unwrap_err(),
             ProtocolError::Secret
         );
-        // A proof is good for what was said, and for one connection: not with other numbers, another nonce, or reflected.
+        // A proof is bound to one transcript: changed numbers, a different nonce and reflection must all
+        // fail.
         let later = Resume::new(&limits, 4, 10, [1; 32]);
         assert!(later.accept(&challenge, &proof, &secret).is_err());
         let again = resume.challenge(&limits, 20, [3; 32], &secret).unwrap();

@@ -1,40 +1,43 @@
-//! Whether the peer lives, and how far away it is.
+//! Keepalive and round-trip time measurement.
 
 use std::time::Duration;
 
 use super::{Limits, Time};
 
-/// The first pings of a connection follow each other closely. On a busy machine most measure the wait for a CPU: it takes many to find the least round trip.
+/// Number of pings sent in quick succession on a new connection. On a busy machine most samples include
+/// scheduling delay, so finding the minimum round-trip time takes many.
 const FIRST_PINGS: u64 = 50;
 
-/// The pause between an answer and the next of them.
+/// Delay between a pong and the next ping during the initial burst.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 
-/// Pings on one connection. The peer's life is any byte of it; its silence is what ends the connection.
+/// Keepalive state of a connection. Any received byte counts as a sign of life; prolonged silence ends the
+/// connection.
 #[derive(Debug)]
 pub struct Pulse {
     interval: Duration,
     silence: Duration,
-    /// When the peer was heard last.
+    /// When data last arrived from the peer.
     heard: Time,
     /// When the next ping is due.
     ping_next: Time,
-    /// The ping that has not been answered: its number and time.
+    /// Number and send time of the outstanding ping.
     waiting: Option<(u64, Time)>,
     number_last: u64,
-    /// Round trip, smoothed as TCP does (one eighth of each new one), and the least one on this connection; of the one before until there is one.
+    /// Round-trip time, smoothed as in TCP (gain 1/8), and its minimum on this connection. The previous
+    /// connection's values remain until the first new sample.
     smoothed: Option<Duration>,
     least: Option<Duration>,
-    /// How many have been measured on this connection.
+    /// Number of round-trip samples on this connection.
     count: u64,
 }
 
-/// What is due.
+/// The keepalive action that is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
-    /// Nothing.
+    /// No action is due.
     Nothing,
-    /// A ping of this number.
+    /// Send a ping with this number.
     Ping(u64),
     /// The peer has been silent for too long.
     Lost,
@@ -55,26 +58,26 @@ impl Pulse {
         }
     }
 
-    /// A connection has been made.
+    /// Resets the timers for a new connection.
     pub fn start(&mut self, now: Time) {
         self.heard = now;
         self.ping_next = now;
         self.waiting = None;
-        // It may take another route.
+        // The new connection may take a different route.
         self.count = 0;
     }
 
-    /// Something has come.
+    /// Records that data arrived from the peer.
     pub fn heard(&mut self, now: Time) {
         self.heard = now;
     }
 
-    /// For how long nothing has come.
+    /// Returns the time since data last arrived.
     pub fn silent(&self, now: Time) -> Duration {
         now.saturating_sub(self.heard)
     }
 
-    /// An answer has come. Those to pings of lost connections, and those that nobody asked for, say nothing.
+    /// Processes a pong. Unsolicited pongs and those for lost connections are ignored.
     pub fn answered(&mut self, number: u64, now: Time) {
         let Some((_, sent)) = self.waiting.take_if(|(waiting, _)| *waiting == number) else {
             return;
@@ -91,7 +94,7 @@ impl Pulse {
         }
     }
 
-    /// What is due by now.
+    /// Returns the keepalive action that is due at `now`.
     pub fn due(&mut self, now: Time) -> Due {
         if now >= self.heard + self.silence {
             return Due::Lost;
@@ -101,22 +104,22 @@ impl Pulse {
         }
         self.ping_next = now + self.interval;
         self.number_last += 1;
-        // One that is late is waited for no more; only its round trip is lost.
+        // This abandons any unanswered ping, which only loses a sample.
         self.waiting = Some((self.number_last, now));
         Due::Ping(self.number_last)
     }
 
-    /// When something is due next.
+    /// Returns the time of the next ping or timeout.
     pub fn next(&self) -> Time {
         self.ping_next.min(self.heard + self.silence)
     }
 
-    /// The smoothed and the least round trip.
+    /// Returns the smoothed and minimum round-trip time.
     pub fn round_trip(&self) -> Option<(Duration, Duration)> {
         self.smoothed.zip(self.least)
     }
 
-    /// How many round trips these are of.
+    /// Returns the number of round-trip samples on this connection.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -143,7 +146,7 @@ mod tests {
         }
         let millis = Duration::from_millis;
         assert_eq!(pulse.round_trip(), Some((millis(90), millis(80))));
-        // Another connection may be by another way.
+        // A new connection may take a different route.
         pulse.start(now);
         assert_eq!(pulse.round_trip(), Some((millis(90), millis(80))));
         assert_eq!(pulse.due(now), Due::Ping(3));

@@ -1,47 +1,48 @@
-//! What is on the wire of a resumable link: records. Each is a head of [`HEAD_BYTES`], little-endian, and `length` bytes.
+//! The wire format of a resumable link. Each record is a little-endian header of [`HEAD_BYTES`], followed by
+//! `length` bytes.
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0 | `kind` | a [`RecordKind`] |
-//! | 1 | `flags` | of a piece: [`FIRST`], [`LAST`] |
-//! | 2..4 | `length` | bytes that follow the head; zero but for pieces |
-//! | 4..8 | `slot` | of a piece: which of the frames in progress it belongs to |
-//! | 8..16 | `number` | of a piece: its number, from 0; else the kind's argument |
-//! | 16..24 | `received` | how many pieces the sender of this record has received, cumulatively |
+//! | 1 | `flags` | for a fragment: [`FIRST`], [`LAST`] |
+//! | 2..4 | `length` | bytes after the header; zero except for fragments |
+//! | 4..8 | `slot` | for a fragment: the reassembly slot of its frame |
+//! | 8..16 | `number` | for a fragment: its sequence number, from 0; otherwise the kind's argument |
+//! | 16..24 | `received` | cumulative acknowledgement: the number of fragments that the sender has received |
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::ProtocolError;
 
-/// Bytes of a record's head.
+/// Size of a record header in bytes.
 pub const HEAD_BYTES: usize = size_of::<Head>();
 
-/// Most bytes of a frame in one piece.
+/// Maximum number of frame bytes in one fragment.
 pub const PIECE_BYTES_MAX: usize = 60 << 10;
 
-/// The piece begins a frame: it starts with the frame's header.
+/// Marks the first fragment of a frame, which starts with the frame header.
 pub const FIRST: u8 = 1;
-/// The piece ends its frame.
+/// Marks the last fragment of a frame.
 pub const LAST: u8 = 2;
 
-/// What a record is.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// Part of a frame. The only kind that is numbered and kept until it is acknowledged.
+    /// A fragment of a frame. The only kind that is sequenced and retained until acknowledged.
     Piece = 1,
-    /// `number` bytes of frames have been taken by whom they are for, all in all.
+    /// Flow-control credit: the receiver has consumed `number` frame bytes in total.
     Credit = 2,
-    /// To be answered by a [`RecordKind::Pong`] with the same number.
+    /// Requests a [`RecordKind::Pong`] with the same number.
     Ping = 3,
-    /// The answer to a ping.
+    /// The reply to a ping.
     Pong = 4,
-    /// Nothing more will come: the session ends in an orderly way.
+    /// Closes the session cleanly; no records follow.
     Close = 5,
 }
 
-/// A record's head as it is on the wire.
+/// Wire format of a record header.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Head {
@@ -54,7 +55,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Of a piece of `length` bytes, at most [`PIECE_BYTES_MAX`].
+    /// Creates the header of a fragment of `length` bytes, at most [`PIECE_BYTES_MAX`].
     pub fn piece(flags: u8, length: usize, slot: u32, number: u64, received: u64) -> Self {
         Self {
             kind: RecordKind::Piece as u8,
@@ -66,7 +67,7 @@ impl Head {
         }
     }
 
-    /// Of a record without bytes.
+    /// Creates the header of a control record, which has no payload.
     pub fn other(kind: RecordKind, number: u64, received: u64) -> Self {
         Self {
             kind: kind as u8,
@@ -74,7 +75,7 @@ impl Head {
         }
     }
 
-    /// The kind, once the head has been found to make sense by itself.
+    /// Checks that the header is self-consistent and returns the record kind.
     pub fn check(&self) -> Result<RecordKind, ProtocolError> {
         let kind = match self.kind {
             1 => RecordKind::Piece,
@@ -96,27 +97,27 @@ impl Head {
         }
     }
 
-    /// Bytes that follow.
+    /// Returns the payload length.
     pub fn length(&self) -> usize {
         usize::from(self.length.get())
     }
 
-    /// [`FIRST`] and [`LAST`].
+    /// Returns the [`FIRST`] and [`LAST`] flags.
     pub fn flags(&self) -> u8 {
         self.flags
     }
 
-    /// The frame in progress.
+    /// Returns the reassembly slot of the fragment's frame.
     pub fn slot(&self) -> u32 {
         self.slot.get()
     }
 
-    /// The piece's number, or the kind's argument.
+    /// Returns a fragment's sequence number or a control record's argument.
     pub fn number(&self) -> u64 {
         self.number.get()
     }
 
-    /// Pieces that the sender has received.
+    /// Returns the number of fragments that the sender has received.
     pub fn received(&self) -> u64 {
         self.received.get()
     }

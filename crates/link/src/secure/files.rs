@@ -1,4 +1,5 @@
-//! Files that decide who is trusted: nobody but their owner may have written them, nor, if they are secret, read them.
+//! Access to key and trust files. They must be writable only by their owner and, if secret, readable only by
+//! their owner.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -8,54 +9,54 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use thiserror::Error;
 
-/// Most bytes of such a file.
+/// Maximum size of a key or trust file.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Why a file cannot be used.
+/// Error from accessing a key or trust file.
 #[derive(Debug, Error)]
 pub enum FileError {
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Somebody else may do with it what only its owner should.
+    /// The file's type, owner or permissions are unsafe.
     #[error("{}: {why}: {remedy}", path.display())]
     Unsafe {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
-        /// What helps.
+        /// How the user can fix the problem.
         remedy: String,
     },
-    /// What it says makes no sense.
+    /// The file's contents are invalid.
     #[error("{}: {why}", path.display())]
     Content {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why, with the line if there is one.
+        /// A description of the problem, with the line if known.
         why: String,
     },
 }
 
 impl FileError {
-    /// True if there is no such file.
+    /// Returns true if the file does not exist.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Io { source, .. }
             if matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory))
     }
 }
 
-/// What others may do with a file.
+/// The access that users other than the owner may have to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Others {
-    /// Nothing.
+    /// No access.
     Nothing,
-    /// Read it.
+    /// Read-only access.
     Read,
 }
 
@@ -66,7 +67,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
     }
 }
 
-/// Refuses a file whose owner or permissions are not as they should be.
+/// Rejects a file whose type, owner or permissions are unsafe.
 fn check(path: &Path, file: &File, others: Others) -> Result<(), FileError> {
     let found = file.metadata().map_err(failed(path))?;
     let uid = rustix::process::geteuid().as_raw();
@@ -98,10 +99,10 @@ fn check(path: &Path, file: &File, others: Others) -> Result<(), FileError> {
     })
 }
 
-/// Reads a file that is as it should be.
+/// Reads a file after checking its owner and permissions.
 pub fn read(path: &Path, others: Others) -> Result<String, FileError> {
     let mut options = OpenOptions::new();
-    // A FIFO in its place must not be waited for.
+    // Do not block if the path is a FIFO.
     options.read(true).custom_flags(libc::O_NONBLOCK);
     let file = options.open(path).map_err(failed(path))?;
     check(path, &file, others)?;
@@ -118,7 +119,7 @@ pub fn read(path: &Path, others: Others) -> Result<String, FileError> {
     Ok(text)
 }
 
-/// Makes the folder of a file that is to be written, for its owner alone if it was missing.
+/// Creates any missing parent directories of `path`, with mode 0700.
 fn make_folder(path: &Path) -> Result<(), FileError> {
     let Some(folder) = path.parent() else {
         return Ok(());
@@ -130,7 +131,7 @@ fn make_folder(path: &Path) -> Result<(), FileError> {
         .map_err(failed(folder))
 }
 
-/// Writes a new file beside `path`, readable for its owner alone.
+/// Writes a temporary file next to `path`, with mode 0600, and returns its path.
 fn write_beside(path: &Path, text: &str) -> Result<PathBuf, FileError> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     make_folder(path)?;
@@ -154,7 +155,7 @@ fn write_beside(path: &Path, text: &str) -> Result<PathBuf, FileError> {
     Ok(beside)
 }
 
-/// Makes a file that is not there yet. Whoever is first wins; true if it was this call.
+/// Atomically creates a file unless it exists. Returns true if this call created it.
 pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
     let beside = write_beside(path, text)?;
     let linked = fs::hard_link(&beside, path);
@@ -166,7 +167,7 @@ pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
     }
 }
 
-/// Puts a new text in a file's place, at once.
+/// Atomically replaces a file's contents.
 pub fn replace(path: &Path, text: &str) -> Result<(), FileError> {
     let beside = write_beside(path, text)?;
     fs::rename(&beside, path).map_err(|error| {
@@ -175,7 +176,8 @@ pub fn replace(path: &Path, text: &str) -> Result<(), FileError> {
     })
 }
 
-/// Changes a file that may be missing: `change` gets its text. One change at a time, over all processes.
+/// Updates a file under a lock that excludes other processes. `change` receives the current text, which is
+/// empty if the file is missing.
 pub fn change<T>(
     path: &Path,
     change: impl FnOnce(&str) -> Result<(String, T), FileError>,

@@ -1,4 +1,4 @@
-//! The handshake: both sides show their raw public keys and prove that they have them.
+//! The TLS handshake: each side presents its raw public key and proves possession of the private key.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
@@ -19,18 +19,18 @@ use rustls::{
 
 use super::{Fingerprint, Identity, SecureError};
 
-/// A connection after the handshake.
+/// A connection that has completed the TLS handshake.
 #[derive(Debug)]
 pub struct Secured {
-    /// The transport. What goes through it now are TLS records.
+    /// The underlying socket, which now carries TLS records.
     pub socket: TcpStream,
-    /// The other side's key.
+    /// The fingerprint of the peer's key.
     pub peer: Fingerprint,
     /// The TLS state, including data that arrived with the end of the handshake.
     pub(super) tls: Connection,
 }
 
-/// AES first: every machine that this program runs on has instructions for it.
+/// Returns the crypto provider. AES is preferred because every supported machine has instructions for it.
 fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite as suite;
     Arc::new(CryptoProvider {
@@ -44,13 +44,13 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// Looks at keys: whose they are, and that the other side has them.
+/// Checks the peer's raw public key and its handshake signature.
 #[derive(Debug)]
 struct KeyVerifier {
     algorithms: WebPkiSupportedAlgorithms,
-    /// The only key that will do, if only one will.
+    /// The pinned key; `None` accepts any key.
     expected: Option<Fingerprint>,
-    /// The key that was shown.
+    /// The key that the peer presented.
     seen: Arc<Mutex<Option<Fingerprint>>>,
 }
 
@@ -156,8 +156,9 @@ impl ClientCertVerifier for KeyVerifier {
     }
 }
 
-/// Does the home's part. A node with another key than `expected` is refused before this side has said who it is; with
-/// `None` any key will do, for the caller to look at. The whole ends at `deadline`.
+/// Runs the client (home) side of the TLS handshake, failing at `deadline`. A node whose key differs from
+/// `expected` is rejected before home identifies itself. With `None`, any key is accepted and the caller must
+/// check it.
 pub fn connect(
     socket: TcpStream,
     identity: &Identity,
@@ -180,7 +181,7 @@ pub fn connect(
         ))));
     config.resumption = Resumption::disabled();
     config.enable_sni = false;
-    // Nobody looks at the name: the key says who it is.
+    // The name is unused: the key identifies the node.
     let name = ServerName::try_from("node.invalid").map_err(|_| Error::General("name".to_owned()))?;
     let mut tls = Connection::from(ClientConnection::new(Arc::new(config), name)?);
     let outcome = handshake(&mut tls, &socket, deadline);
@@ -195,7 +196,8 @@ pub fn connect(
     Ok(Secured { socket, peer, tls })
 }
 
-/// Does the node's part. Any key will do, for the caller to look at. The whole ends at `deadline`.
+/// Runs the server (node) side of the TLS handshake, failing at `deadline`. Any key is accepted; the caller
+/// must check it.
 pub fn accept(socket: TcpStream, identity: &Identity, deadline: Instant) -> Result<Secured, SecureError> {
     let provider = provider();
     let seen = Arc::default();

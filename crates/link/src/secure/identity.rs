@@ -1,4 +1,4 @@
-//! Keys: Ed25519, one per user and machine, known to others by the SHA-256 of the public one.
+//! Ed25519 identity keys, one per user and machine, identified by the SHA-256 of the public key.
 
 use std::fmt;
 use std::path::Path;
@@ -17,34 +17,34 @@ use thiserror::Error;
 
 use super::files::{self, FileError, Others};
 
-/// What comes before the 32 bytes of an Ed25519 key in its DER form (RFC 8410).
+/// The DER prefix that precedes the 32 bytes of an Ed25519 public key (RFC 8410).
 const ED25519_PREFIX: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
 
-/// The SHA-256 of a public key in its DER form (`SubjectPublicKeyInfo`). Its text is `SHA256:` and 43 characters of
-/// base64, as ssh writes its own.
+/// The SHA-256 of a DER-encoded public key (`SubjectPublicKeyInfo`). Displayed as `SHA256:` and 43 base64
+/// characters, like an ssh fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    /// Of a public key in its DER form.
+    /// Computes the fingerprint of a DER-encoded public key.
     pub fn of(public: &SubjectPublicKeyInfoDer<'_>) -> Self {
         Self::of_bytes(public)
     }
 
-    /// Of the key that a peer has shown in a handshake; `None` if it is no Ed25519 key.
+    /// Computes the fingerprint of the key that a peer presented. Returns `None` unless it is an Ed25519 key.
     pub(super) fn of_peer(shown: &CertificateDer<'_>) -> Option<Self> {
         let is_ed25519 = shown.len() == ED25519_PREFIX.len() + 32 && shown.starts_with(&ED25519_PREFIX);
         is_ed25519.then(|| Self::of_bytes(shown))
     }
 
-    /// The digest itself.
+    /// Returns the raw digest.
     pub fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// From a digest.
+    /// Creates a fingerprint from a raw digest.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -59,7 +59,7 @@ impl Fingerprint {
 const PREFIX: &str = "SHA256:";
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
-/// Base64 without padding.
+/// Encodes bytes as base64 without padding.
 fn base64(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.chunks(3) {
@@ -78,7 +78,7 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// The text is no fingerprint.
+/// Error from parsing a fingerprint.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("`{text}` is not a fingerprint: {why}; copy it as `afield key` shows it")]
 pub struct FingerprintError {
@@ -86,7 +86,7 @@ pub struct FingerprintError {
     why: String,
 }
 
-/// What is wrong with a text that should be a fingerprint.
+/// Explains why `text` is not a valid fingerprint.
 fn mistake(text: &str) -> String {
     let Some(digits) = text.strip_prefix(PREFIX) else {
         return format!("it does not begin with `{PREFIX}`");
@@ -128,7 +128,7 @@ impl FromStr for Fingerprint {
             }
         }
         let fingerprint = Self(bytes);
-        // The last digit has two bits more than there is room for.
+        // The last digit has two surplus bits; accept only the canonical encoding.
         if fingerprint.to_string() == text {
             Ok(fingerprint)
         } else {
@@ -137,7 +137,7 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// This machine's key.
+/// The key pair that identifies this machine.
 #[derive(Clone)]
 pub struct Identity {
     pub(super) key: Arc<CertifiedKey>,
@@ -151,7 +151,7 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Reads the key from its file, which is made with a new one if it is not there.
+    /// Loads the key from `path`, generating it first if the file does not exist.
     pub fn load_or_make(path: &Path) -> Result<Self, FileError> {
         match Self::load(path) {
             Err(error) if error.is_missing() => {}
@@ -163,7 +163,7 @@ impl Identity {
                 why: "cannot get random bytes for a new key".to_owned(),
             })?;
         files::create(path, &pem(secret.as_ref()))?;
-        // Somebody else may have been faster.
+        // Another process may have created the file first.
         Self::load(path)
     }
 
@@ -191,13 +191,13 @@ impl Identity {
         })
     }
 
-    /// A new key that is in no file, for tests.
+    /// Generates a key that exists only in memory, for node-to-node channels, benchmarks and tests.
     pub fn ephemeral() -> Option<Self> {
         let secret = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).ok()?;
         Self::from_pem(&pem(secret.as_ref()))
     }
 
-    /// How others know it.
+    /// Returns the fingerprint of the public key.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -231,13 +231,13 @@ mod tests {
             let text = fingerprint.to_string();
             assert_eq!(text.len(), 50);
             assert_eq!(text.parse(), Ok(fingerprint));
-            // Not canonical, and too short.
+            // Non-canonical and truncated fingerprints are rejected.
             let last = if text.ends_with('B') { 'C' } else { 'B' };
             assert!(format!("{}{last}", &text[..49]).parse::<Fingerprint>().is_err());
             assert!(text[..49].parse::<Fingerprint>().is_err());
             assert!(text[1..].parse::<Fingerprint>().is_err());
         }
-        // RFC 4648's own examples, without padding.
+        // Test vectors from RFC 4648, without padding.
         assert_eq!(base64(b"fooba"), "Zm9vYmE");
         assert_eq!(base64(b"f"), "Zg");
     }

@@ -24,27 +24,27 @@ use std::io;
 
 use thiserror::Error;
 
-/// Why there is no secured link.
+/// Error from establishing a TLS connection.
 #[derive(Debug, Error)]
 pub enum SecureError {
     /// The connection failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The handshake took too long.
+    /// The handshake timed out.
     #[error("the handshake timed out")]
     Timeout,
-    /// The other side closed the connection before the handshake was finished.
+    /// The peer closed the connection during the handshake.
     #[error("the connection was closed during the handshake")]
     Closed,
-    /// The node has another key than expected.
+    /// The node's key differs from the pinned key.
     #[error("its key is {found}, not {expected}")]
     OtherKey {
-        /// The key it has shown.
+        /// The key that the node presented.
         found: Fingerprint,
-        /// The key that it should have.
+        /// The pinned key.
         expected: Fingerprint,
     },
-    /// The other side does not speak TLS as this one does.
+    /// A TLS protocol error or incompatibility.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
 }

@@ -1,4 +1,4 @@
-//! The stream that a link runs over between machines.
+//! The TLS byte stream that carries a link between machines.
 
 use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
 use std::os::fd::BorrowedFd;
@@ -67,7 +67,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl SecureStream {
-    /// The stream of a connection whose handshake is done.
+    /// Wraps a connection whose TLS handshake is complete.
     pub fn new(mut secured: Secured) -> io::Result<Self> {
         secured.tls.set_buffer_limit(Some(SEND_BYTES_MAX));
         let socket = Arc::new(Plain::new(secured.socket)?);

@@ -17,7 +17,7 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
-/// A home's and a node's end.
+/// Returns home's and the node's end of a new TLS connection.
 fn pair() -> (Secured, Secured) {
     let (near, far) = sockets();
     let (home, node) = (Identity::ephemeral().unwrap(), Identity::ephemeral().unwrap());
@@ -120,7 +120,7 @@ fn a_node_with_another_key_is_refused() {
         matches!(error, SecureError::OtherKey { found: other, .. } if other == found),
         "{error}"
     );
-    // The alert tells the node.
+    // The node receives the alert.
     assert!(matches!(serving.join().unwrap(), Err(SecureError::Tls(_))));
 }
 

@@ -1,16 +1,17 @@
-//! Whether kernel objects of processes are the same (kcmp).
+//! Compares kernel objects of two processes with kcmp(2).
 
 const KCMP_FILE: i32 = 0;
 const KCMP_VM: i32 = 1;
 const KCMP_FILES: i32 = 2;
 const KCMP_EPOLL_TFD: i32 = 7;
 
-/// Whether descriptors of two processes are of the same open file. Not if one is gone.
+/// Returns whether two `(tid, descriptor)` pairs refer to the same open file description. False if either no
+/// longer exists.
 pub fn same_open_file(one: (i32, u32), other: (i32, u32)) -> bool {
     compare_open_files(one, other) == 0
 }
 
-/// Whether they are of two open files, and both are there.
+/// Returns whether two `(tid, descriptor)` pairs both exist and refer to different open file descriptions.
 pub fn other_open_file(one: (i32, u32), other: (i32, u32)) -> bool {
     compare_open_files(one, other) > 0
 }
@@ -20,7 +21,7 @@ fn compare_open_files(one: (i32, u32), other: (i32, u32)) -> libc::c_long {
     unsafe { libc::syscall(libc::SYS_kcmp, one.0, other.0, KCMP_FILE, one.1, other.1) }
 }
 
-/// Whether two threads have one table of descriptors.
+/// Returns whether two threads share a descriptor table.
 pub fn same_table(one: i32, other: i32) -> bool {
     compare_tables(one, other) == 0
 }
@@ -35,13 +36,13 @@ fn compare_tables(one: i32, other: i32) -> libc::c_long {
     unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_FILES, 0, 0) }
 }
 
-/// Whether two threads have one memory.
+/// Returns whether two threads share an address space.
 pub fn same_memory(one: i32, other: i32) -> bool {
     // SAFETY: integers only.
     unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) == 0 }
 }
 
-/// Whether an epoll instance watches a file: under a number, of those that stand under that number the `which`th.
+/// Returns whether `file` is the `which`th entry registered in `epoll` under descriptor `number`.
 pub fn is_watched(file: (i32, u32), epoll: (i32, u32), (number, which): (u32, u32)) -> bool {
     #[repr(C)]
     struct Slot {

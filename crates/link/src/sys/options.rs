@@ -1,4 +1,4 @@
-//! Options of UNIX sockets, as bytes: what makes an end of a pair behave as it does.
+//! Gets and sets, as raw bytes, the options that determine a UNIX socket's behaviour.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -6,7 +6,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 const SO_PASSPIDFD: i32 = 76;
 const SO_PASSRIGHTS: i32 = 83;
 
-/// The options of `SOL_SOCKET` that matter to UNIX sockets and can be read and set. Kernels do not know all of them.
+/// The readable and writable `SOL_SOCKET` options that affect UNIX sockets. Not every kernel supports all of
+/// them.
 pub const OPTIONS: [i32; 11] = [
     libc::SO_SNDBUF,
     libc::SO_RCVBUF,
@@ -21,13 +22,13 @@ pub const OPTIONS: [i32; 11] = [
     SO_PASSRIGHTS,
 ];
 
-/// Most bytes of a value: a `struct timeval`.
+/// Maximum size of an option value: a `struct timeval`.
 const VALUE_BYTES_MAX: usize = 16;
 
-/// The value of one of [`OPTIONS`].
+/// Returns the value of one of [`OPTIONS`].
 ///
 /// # Errors
-/// `ENOPROTOOPT` if it is none, or the kernel does not know it.
+/// `ENOPROTOOPT` if the option is not in the list or the kernel does not support it.
 ///
 /// # References
 /// socket(7), unix(7)
@@ -37,7 +38,7 @@ pub fn get(socket: BorrowedFd<'_>, name: i32) -> io::Result<Vec<u8>> {
     }
     let mut value = vec![0; VALUE_BYTES_MAX];
     let mut length = VALUE_BYTES_MAX as libc::socklen_t;
-    // SAFETY: the value has the length that is said, and the kernel writes no more for these options.
+    // SAFETY: `value` has `length` bytes, and the kernel writes no more for these options.
     let outcome = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -54,15 +55,15 @@ pub fn get(socket: BorrowedFd<'_>, name: i32) -> io::Result<Vec<u8>> {
     Ok(value)
 }
 
-/// Gives one of [`OPTIONS`] a value as [`get`] tells it.
+/// Sets one of [`OPTIONS`] to a value in the form that [`get`] returns.
 ///
 /// # Errors
-/// As [`get`]; or the kernel's.
+/// The same as [`get`], or any error from `setsockopt`.
 pub fn set(socket: BorrowedFd<'_>, name: i32, value: &[u8]) -> io::Result<()> {
     if !OPTIONS.contains(&name) {
         return Err(io::Error::from_raw_os_error(libc::ENOPROTOOPT));
     }
-    // The kernel doubles the sizes of buffers that it is told.
+    // The kernel doubles the requested buffer sizes.
     let half = match (name, value.first_chunk()) {
         (libc::SO_SNDBUF | libc::SO_RCVBUF, Some(size)) => {
             Some((i32::from_ne_bytes(*size) / 2).to_ne_bytes())
@@ -70,7 +71,7 @@ pub fn set(socket: BorrowedFd<'_>, name: i32, value: &[u8]) -> io::Result<()> {
         _ => None,
     };
     let value = half.as_ref().map_or(value, |half| &half[..]);
-    // SAFETY: the kernel reads as many bytes as is said; none of these options has a pointer in it.
+    // SAFETY: the kernel reads at most `value.len()` bytes, and none of these options contains a pointer.
     let outcome = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -87,10 +88,10 @@ pub fn set(socket: BorrowedFd<'_>, name: i32, value: &[u8]) -> io::Result<()> {
     }
 }
 
-/// The value of an option that is a number or a switch.
+/// Returns the value of an integer or boolean option.
 ///
 /// # Errors
-/// As [`get`].
+/// The same as [`get`].
 pub fn number(socket: BorrowedFd<'_>, name: i32) -> io::Result<i32> {
     let value = get(socket, name)?;
     let number = value.first_chunk().ok_or(io::ErrorKind::InvalidData)?;
@@ -119,7 +120,7 @@ mod tests {
         }
         assert_eq!(number(other.as_fd(), libc::SO_SNDBUF).unwrap(), 60_000);
         assert_eq!(other.read_timeout().unwrap().unwrap().as_millis(), 1500);
-        // Options with pointers are none of these.
+        // Options that contain pointers are rejected.
         assert!(set(one.as_fd(), libc::SO_ATTACH_FILTER, &[0; 16]).is_err());
         assert!(get(one.as_fd(), libc::SO_ATTACH_FILTER).is_err());
     }

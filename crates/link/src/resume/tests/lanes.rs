@@ -1,4 +1,4 @@
-//! Who goes first, and what a peer cannot do.
+//! Tests for frame scheduling and protocol violations.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn up(limits: Limits) -> Core {
     core
 }
 
-/// Everything that `from` has to say goes to `to`, in pieces of `step` bytes; the ids of frames in the order of their arrival.
+/// Transfers all output of `from` to `to`, `step` bytes at a time. Returns the frame ids in arrival order.
 fn pass(from: &mut Core, to: &mut Core, step: usize) -> Vec<u64> {
     let mut arrived = Vec::new();
     loop {
@@ -48,7 +48,7 @@ fn a_small_frame_overtakes_bulk_that_was_there_before() {
         home.send(Class::Data { stream: 1 }, Kind::FileReply, id, &[&bulk])
             .unwrap();
     }
-    // Some of it is under way.
+    // Fragment the start of the bulk data.
     let length: usize = home.transmit().iter().map(|slice| slice.len()).sum();
     assert!(length <= home.limits().ahead_bytes_max + home.limits().piece_bytes_max + 100);
     home.send(Class::Ordered, Kind::CallReply, 100, &[b"small"])
@@ -162,7 +162,7 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
         refused(&[piece(1, FIRST | LAST, 0, &head(0))]),
         ProtocolError::Gap { expected: 0, got: 1 }
     );
-    // Ends early, late, begins twice, was never begun, has no head.
+    // Frames that end early, end late, start twice, were never started, or have no header.
     let record = |error| matches!(error, ProtocolError::Record(_));
     assert!(record(refused(&[piece(0, FIRST | LAST, 0, &head(5))])));
     assert!(record(refused(&[piece(0, FIRST, 0, &head(0))])));
@@ -173,7 +173,7 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
     assert!(record(refused(&[piece(0, LAST, 7, b"rest")])));
     assert!(record(refused(&[piece(0, FIRST | LAST, 0, b"no head")])));
     assert!(record(refused(&[vec![9; 24]])));
-    // More than there is room for; what was not sent is acknowledged, or taken.
+    // A window overrun, then an acknowledgement and a credit for unsent data.
     assert_eq!(
         refused(&[piece(0, FIRST, 1, &head(6000)), piece(1, FIRST, 2, &head(6000))]),
         ProtocolError::Window
@@ -182,7 +182,7 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
     assert_eq!(refused(&[other.clone()]), ProtocolError::Acknowledgement);
     other = Head::other(RecordKind::Credit, 1, 0).as_bytes().to_vec();
     assert_eq!(refused(&[other]), ProtocolError::Acknowledgement);
-    // A frame over the limit, which nothing is set aside for.
+    // An oversized frame is rejected before any allocation.
     let mut long = head(0);
     long[..4].copy_from_slice(&u32::MAX.to_le_bytes());
     assert!(matches!(
@@ -191,7 +191,8 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
     ));
 }
 
-/// Mutations of what a good peer says: the core comes to an end with frames or an error, within its bounds.
+/// Fuzzes the core with mutations of valid input. It must terminate with frames or an error, within its
+/// memory bounds.
 #[test]
 fn garbage_is_an_error_or_a_frame() {
     let mut random = super::world::Random::new(5);

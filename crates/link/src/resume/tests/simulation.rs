@@ -1,11 +1,12 @@
-//! Runs of the world from seeds. `AFIELD_SIM_SEED` runs one seed again; `AFIELD_SIM_EVENTS` says how many events there shall be.
+//! Seeded simulations of a session. `AFIELD_SIM_SEED` replays one seed; `AFIELD_SIM_EVENTS` sets the total
+//! number of events.
 
 use std::time::Duration;
 
 use super::super::Limits;
 use super::world::{Faults, HOME, NODE, Random, World};
 
-/// Names the seed when a run fails.
+/// Prints the seed when a run panics.
 struct Named(u64);
 
 impl Drop for Named {
@@ -33,9 +34,9 @@ fn limits_of(random: &mut Random) -> Limits {
     }
 }
 
-/// The most that an end may hold at all.
+/// Returns an upper bound on the bytes that one end may buffer.
 fn bytes_max(limits: &Limits, frame_max: usize) -> usize {
-    // Each of a window's frames has at least 48 bytes, each piece of it a record's head.
+    // Each frame in the window has at least 48 bytes, and each fragment adds a record header.
     let kept = 2 * (limits.window_bytes + frame_max) + limits.ahead_bytes_max + (64 << 10);
     let kept = kept + (limits.window_bytes + frame_max) / limits.piece_bytes_max.min(48) * 24;
     let waiting =
@@ -43,20 +44,20 @@ fn bytes_max(limits: &Limits, frame_max: usize) -> usize {
     kept + 2 * waiting
 }
 
-/// What a run comes to.
+/// How a simulation run ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ending {
-    /// The faults end, and everything arrives.
+    /// Fault injection stops and all frames arrive.
     Settles,
-    /// No connection can be made any more.
+    /// The network is partitioned permanently.
     Partition,
-    /// One end is gone.
+    /// The given end crashes.
     Crash(usize),
-    /// One end closes.
+    /// The given end closes the session.
     Close(usize),
 }
 
-/// One run; the events in it.
+/// Runs one simulation and returns its number of events.
 fn run(seed: u64) -> u64 {
     let named = Named(seed);
     let mut random = Random::new(seed ^ 0x5eed);
@@ -154,7 +155,7 @@ fn run(seed: u64) -> u64 {
                 half_open: 1,
                 ..Faults::default()
             };
-            // Longest: silence, grace, and the difference of the clocks.
+            // Worst case: silence timeout plus grace period plus clock drift.
             let until = world.now + (limits.silence_max + limits.grace).as_micros() as u64 * 5 / 4 + 100_000;
             while world.ends.iter().any(|end| end.core.is_some() && !end.dead) {
                 assert!(world.now < until, "both ends agree that it is over");

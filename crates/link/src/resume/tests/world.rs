@@ -1,4 +1,4 @@
-//! Two ends and the connections between them, in simulated time. Everything that happens comes from one seed.
+//! Simulates two session ends and their connections in virtual time. One seed determines the whole run.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::super::{Class, Core, Limits, Phase, Time, Timeout};
 use crate::frame::Kind;
 use crate::preamble::SessionId;
 
-/// Numbers from a seed.
+/// A seeded pseudo-random number generator.
 pub struct Random(u64);
 
 impl Random {
@@ -32,7 +32,7 @@ impl Random {
         ((u128::from(self.next()) * u128::from(bound.max(1))) >> 64) as u64
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`; never if `n` is 0.
     pub fn one_in(&mut self, n: u64) -> bool {
         n > 0 && self.below(n) == 0
     }
@@ -44,34 +44,34 @@ pub const NODE: usize = 1;
 /// One direction of a connection.
 #[derive(Default)]
 struct Pipe {
-    /// What is under way, with the time of its arrival.
+    /// Data in flight, with arrival times.
     flying: VecDeque<(u64, Vec<u8>)>,
     flying_bytes: usize,
-    /// Nothing moves until then.
+    /// No data is delivered before this time.
     stalled_until: u64,
 }
 
-/// A connection, which each end sees closed at its own time, or never.
+/// A simulated connection. Each end sees it close at a different time, or never.
 struct Connection {
     pipes: [Pipe; 2],
-    /// When each end sees that it is over.
+    /// The time at which each end sees the connection close.
     over_at: [Option<u64>; 2],
-    /// Nothing that is written any more arrives.
+    /// All further writes are dropped.
     cut: bool,
-    /// What each end has given up or not yet accepted.
+    /// Whether each end has closed the connection.
     closed: [bool; 2],
     delay_us: u64,
     room: usize,
-    /// First words, while they last, and what has come of the next message.
+    /// Each end's unfinished handshake, and the bytes received of its next message.
     greetings: [Option<Greeting>; 2],
     heard: [Vec<u8>; 2],
-    /// Home gives the attempt up then.
+    /// The handshake deadline.
     give_up_at: u64,
-    /// Nobody's: somebody who does not know the secret.
+    /// The connection is from an intruder that does not know the secret.
     false_one: bool,
 }
 
-/// What the world does to its connections; one in so many steps, 0 for never.
+/// Fault rates: each fault occurs on average once in this many steps; 0 disables it.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     pub cut: u64,
@@ -79,16 +79,16 @@ pub struct Faults {
     pub stall: u64,
     pub double_attempt: u64,
     pub intruder: u64,
-    /// One in so many attempts fails at once.
+    /// One in this many connection attempts fails immediately.
     pub refuse: u64,
 }
 
-/// An end: the machine under test and what a transport does for it.
+/// One simulated end: the state machine under test and its transport state.
 pub struct End {
     pub core: Option<Core>,
-    /// The index of the connection it is up on.
+    /// The index of the active connection.
     on: Option<usize>,
-    /// Its clock: microseconds of its own for a million of the world's, and its offset.
+    /// The local clock's rate, in microseconds per simulated second, and its offset.
     rate: u64,
     offset: u64,
     pub dead: bool,
@@ -101,16 +101,16 @@ pub struct End {
     pub taken: u64,
 }
 
-/// What an end sends: every frame says what must have come before it.
+/// Counts of the frames sent. Each frame records how many must arrive before it.
 #[derive(Default)]
 pub struct Sender {
     pub ordered: u64,
     pub data: [u64; 4],
-    /// The last fence, which everything later of the ordered lane follows too.
+    /// Number of data frames sent before the last fence. All later ordered frames must follow them too.
     fences: u64,
 }
 
-/// What an end has got.
+/// Counts of the frames received.
 #[derive(Default)]
 pub struct Receiver {
     ordered: u64,
@@ -126,11 +126,11 @@ pub struct World {
     limits: Limits,
     secret: Secret,
     pub events: u64,
-    /// The node's process, or the way to it, is gone: attempts are told so.
+    /// The node's session process is gone or unreachable, so reconnection attempts are rejected.
     pub unknown: bool,
-    /// No attempt gets through.
+    /// No connection attempt reaches the node.
     pub partition: bool,
-    /// Largest memory seen at each end.
+    /// Peak number of buffered bytes observed at each end.
     pub held_max: [usize; 2],
 }
 
@@ -173,7 +173,7 @@ impl World {
         };
         let home = Greeting::home_new(world.limits.clone());
         let node = Greeting::node_new(world.limits.clone(), SessionId([1; 16]), world.secret);
-        // The session begins on a good connection: if the first one fails, there is no session.
+        // No faults on the first connection: if it failed, there would be no session.
         let faults = std::mem::take(&mut world.faults);
         world.connect(home, node);
         while world.ends.iter().any(|end| end.on.is_none()) {
@@ -202,7 +202,7 @@ impl World {
         self.fly(index, HOME, first);
     }
 
-    /// Writes what an end says, whatever room there is.
+    /// Sends bytes on a connection, ignoring its buffer limit.
     fn fly(&mut self, index: usize, from: usize, bytes: Vec<u8>) {
         let connection = &mut self.connections[index];
         if connection.cut || bytes.is_empty() {
@@ -213,7 +213,7 @@ impl World {
         pipe.flying.push_back((self.now + connection.delay_us, bytes));
     }
 
-    /// Time goes on a little, and everything that is due happens.
+    /// Advances time by a small random step and processes everything that is due.
     pub fn step(&mut self) {
         self.now += 1 + self.random.below(4000);
         self.do_faults();
@@ -233,7 +233,7 @@ impl World {
     }
 
     fn forget_connections(&mut self) {
-        // Those that nobody has any more.
+        // Remove connections that both ends have closed.
         let mut index = 0;
         while index < self.connections.len() {
             let used = !self.connections[index].closed.iter().all(|closed| *closed);
@@ -298,7 +298,7 @@ impl World {
             }
         }
         for pipe in &mut connection.pipes {
-            // Some of what is under way still arrives.
+            // Some of the data in flight still arrives.
             let keep = self.random.below(1 + pipe.flying.len() as u64) as usize;
             pipe.flying.truncate(keep);
         }
@@ -309,7 +309,7 @@ impl World {
         Duration::from_micros((u128::from(self.now) * u128::from(end.rate) / 1_000_000) as u64 + end.offset)
     }
 
-    /// Home tries again when it is down.
+    /// Lets home try to reconnect if it is disconnected.
     fn attempt(&mut self) {
         let now = self.now;
         let double = self.random.one_in(self.faults.double_attempt);
@@ -333,7 +333,7 @@ impl World {
         }
         home.epoch += 1;
         home.on = None;
-        // Nothing that still comes to home over an earlier one may be counted; what home has said there still arrives.
+        // Home must ignore further input from earlier connections; data it sent on them still arrives.
         let epoch = home.epoch;
         for old in &mut self.connections {
             if !old.closed[HOME] && !old.false_one {
@@ -355,7 +355,7 @@ impl World {
         self.connect(home, node);
     }
 
-    /// What has arrived at an end of a connection.
+    /// Delivers the data that has arrived at one end of a connection.
     fn deliver(&mut self, index: usize, end: usize) {
         let from = 1 - end;
         let now = self.now;
@@ -385,7 +385,7 @@ impl World {
         }
     }
 
-    /// An end gives a connection up; the other one sees it, if it is not cut.
+    /// Closes one end of a connection. The other end is sure to notice only if the connection is not cut.
     fn drop_connection(&mut self, index: usize, end: usize) {
         let now = self.now;
         let connection = &mut self.connections[index];
@@ -395,7 +395,7 @@ impl World {
             let at = now + connection.delay_us;
             connection.over_at[1 - end].get_or_insert(at);
         } else if self.random.one_in(2) {
-            // Else it is half-open until the other end gives it up.
+            // Otherwise the connection stays half-open until the other end times out.
             connection.over_at[1 - end].get_or_insert(now + 1000);
         }
         if self.ends[end].on == Some(index) {
@@ -458,7 +458,7 @@ impl World {
         }
     }
 
-    /// Timers of an end.
+    /// Runs one end's timers.
     fn tick(&mut self, end: usize) {
         let time = self.local(end);
         let Some(core) = &mut self.ends[end].core else {
@@ -486,7 +486,7 @@ impl World {
         }
     }
 
-    /// An end's connection takes what it has room for.
+    /// Writes as much of an end's output as its connection can buffer.
     fn write(&mut self, end: usize) {
         let Some(index) = self.ends[end].on else { return };
         let Some(core) = &mut self.ends[end].core else {
@@ -518,7 +518,7 @@ impl World {
         }
     }
 
-    /// An end's program sends a frame, if there is room.
+    /// Sends a frame from one end, if its queue has space.
     pub fn send(&mut self, end: usize, class_number: u64, size: usize) {
         let stream = self.random.below(STREAMS);
         let (class, kind) = match class_number {
@@ -562,7 +562,7 @@ impl World {
         self.events += 1;
     }
 
-    /// An end's program takes a frame, and looks whether it is the right one.
+    /// Receives a frame at one end and checks its order and contents.
     pub fn take(&mut self, end: usize) -> bool {
         let end = &mut self.ends[end];
         let Some(frame) = end.core.as_mut().and_then(Core::next_frame) else {
@@ -599,7 +599,7 @@ impl World {
         true
     }
 
-    /// Whether everything that was sent has been taken.
+    /// Returns true if every frame sent has been received.
     pub fn is_settled(&self) -> bool {
         [HOME, NODE].into_iter().all(|end| {
             let (sender, receiver) = (&self.ends[end].sender, &self.ends[1 - end].receiver);
