@@ -1,39 +1,42 @@
-//! What home's kernel has said of guests and of its machine, for as long as it holds.
+//! Caches the results of system calls that query home about a guest or about the machine.
 //!
-//! Shells ask at each start for their process group, their limit of processes and the machine's name. Nobody but guests changes a guest's
-//! group and session: their calls pass here. Of all else home says ahead of its next frame that it has changed
-//! ([`Change::Facts`](afield_link::invalidation::Change::Facts)).
+//! Shells query their process group, process limit and host name on every start. Only guests can change a
+//! guest's process group and session, and their calls pass through this module. Home reports all other
+//! changes before its next frame ([`News::facts`](afield_link::invalidation::News::facts)).
 //!
-//! Each such word, and each call of a guest that may change something, begins a new *generation*. An answer is kept only if it is of the
-//! generation in which it was asked for. Children have what their parent had when home was asked to fork.
+//! Each such report, and each guest call that may change a cached value, starts a new *generation*. A result
+//! is cached only if the generation has not changed since the query was sent. A child inherits the entries
+//! that its parent had when the fork request was sent to home.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_abi::syscalls::{HOME_LIMITS, nr};
 
-/// Most answers that are kept for one guest: one of each kind.
+/// Maximum number of cached results per guest: one for each kind of query.
 const KINDS: usize = 12;
 
-/// What can be kept.
+/// A query whose result can be cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
-    /// `getppid` of a guest whose parent is none.
+    /// `getppid` of a guest whose parent is not a guest.
     Parent,
-    /// `getpgrp`.
+    /// The caller's process group (`getpgrp`).
     Group,
-    /// `getsid`.
+    /// The caller's session ID (`getsid`).
     Session,
-    /// `prlimit64` of itself, by `RLIMIT_*`.
+    /// One of the caller's own resource limits (`prlimit64`), by `RLIMIT_*`.
     Limit(u32),
-    /// `uname`.
+    /// Home's system information (`uname`).
     System,
-    /// Opening `/dev/tty`, where there is no controlling terminal. A process gets none by what others do.
+    /// Opening `/dev/tty` without a controlling terminal. The failure is cacheable because other processes
+    /// cannot give the caller a terminal.
     Terminal,
 }
 
 impl Question {
-    /// What a call of a guest asks, if that can be kept, and where in its memory it wants the answer.
+    /// Returns the cacheable query that a system call makes, if any, and the guest address of its output
+    /// buffer.
     pub fn of(number: u32, arguments: &[u64; 6], pid: u32) -> Option<(Self, Option<u64>)> {
         let is_own = matches!(arguments[0] as u32, 0) || arguments[0] as u32 == pid;
         match number {
@@ -52,39 +55,39 @@ impl Question {
     }
 }
 
-/// Whether a call changes what has been said of any guest.
+/// Returns whether a system call may change a cached result of any guest.
 pub fn changes(number: u32, arguments: &[u64; 6]) -> bool {
     match number {
         nr::SETPGID | nr::SETSID | nr::SETRLIMIT | nr::SETHOSTNAME | nr::SETDOMAINNAME => true,
-        // `uname` depends on it.
+        // The personality affects the result of `uname`.
         nr::PERSONALITY => true,
         nr::PRLIMIT64 => arguments[2] != 0,
         _ => false,
     }
 }
 
-/// What home has said: the call's result, and what it has written to memory.
+/// The cached result of a system call executed at home.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Said {
-    /// The result; no errno.
+    /// The call's return value; never an error.
     pub result: i64,
-    /// The memory.
+    /// The bytes that the call wrote to its output buffer.
     pub data: Vec<u8>,
 }
 
-/// What a forwarded call means for what is kept.
+/// The effect of a forwarded system call on the cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Concern {
-    /// Nothing.
+    /// The call does not affect the cache.
     #[default]
     None,
-    /// Its reply can be kept, if it is still of this generation.
+    /// The reply can be cached if the given generation is still current.
     Asks(Question, u64),
-    /// It may change something until it has returned.
+    /// The call may change cached values at any time until it returns.
     Changes,
 }
 
-/// What a child is to have, if it is still of the generation.
+/// The cache entries that a child inherits, provided that their generation is still current.
 #[derive(Debug, Clone, Default)]
 pub struct Inheritance {
     generation: u64,
@@ -94,12 +97,13 @@ pub struct Inheritance {
 #[derive(Debug, Default)]
 struct State {
     generation: u64,
-    /// Guests have come from other nodes, or gone there: what these do to each other does not pass here.
+    /// Caching is disabled: a guest has moved to or from another node, so this session no longer sees all
+    /// calls by which guests affect each other.
     is_over: bool,
     of: HashMap<u32, Vec<(Question, Said)>>,
 }
 
-/// Those of a session.
+/// A session's cache of system call results, by guest.
 #[derive(Debug, Default)]
 pub struct Facts(Mutex<State>);
 
@@ -108,7 +112,7 @@ impl Facts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What home has said of a guest.
+    /// Returns the cached result of a query for guest `pid`.
     pub fn get(&self, pid: u32, question: Question) -> Option<Said> {
         let state = self.lock();
         let said = state.of.get(&pid)?;
@@ -116,7 +120,8 @@ impl Facts {
         Some(said.clone())
     }
 
-    /// A guest's call is about to be sent.
+    /// Classifies a system call that is about to be forwarded, and clears the cache if the call may change
+    /// cached values.
     pub fn sent(&self, number: u32, arguments: &[u64; 6], pid: u32) -> Concern {
         if changes(number, arguments) {
             self.doubt();
@@ -128,12 +133,13 @@ impl Facts {
         }
     }
 
-    /// Something is about to be asked that is no call of its own.
+    /// Tags a query with the current generation before it is sent. For queries that are not forwarded system
+    /// calls.
     pub fn asks(&self, question: Question) -> Concern {
         Concern::Asks(question, self.lock().generation)
     }
 
-    /// Home has replied to it. In the link's order.
+    /// Updates the cache with home's reply to a call. Must be called in link order.
     pub fn replied(&self, pid: u32, concern: Concern, result: i64, data: &[u8]) {
         match concern {
             Concern::None => {}
@@ -153,20 +159,20 @@ impl Facts {
         }
     }
 
-    /// Nothing that has been said can be relied on any more.
+    /// Clears the cache and starts a new generation.
     pub fn doubt(&self) {
         let mut state = self.lock();
         state.generation += 1;
         state.of.clear();
     }
 
-    /// A guest moves to another node, or comes from one.
+    /// Disables the cache permanently. Called when a guest moves to or from another node.
     pub fn end(&self) {
         self.lock().is_over = true;
         self.doubt();
     }
 
-    /// Home is about to be asked for a child of this guest.
+    /// Snapshots the entries that a child of `pid` inherits. Call before sending the fork request to home.
     pub fn to_inherit(&self, pid: u32) -> Inheritance {
         let state = self.lock();
         let said = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
@@ -177,7 +183,7 @@ impl Facts {
         }
     }
 
-    /// The child is there.
+    /// Installs a new child's inherited entries, unless they are stale.
     pub fn begin(&self, pid: u32, inheritance: Inheritance) {
         let mut state = self.lock();
         state.of.remove(&pid);
@@ -186,7 +192,7 @@ impl Facts {
         }
     }
 
-    /// A guest has ended.
+    /// Drops the entries of a guest that has exited.
     pub fn forget(&self, pid: u32) {
         self.lock().of.remove(&pid);
     }
@@ -198,7 +204,7 @@ mod tests {
 
     const NONE: [u64; 6] = [0; 6];
 
-    /// Asks home for the process group of a guest, and gives the reply.
+    /// Simulates a `getpgrp` round trip to home, running `between` before the reply.
     fn ask(facts: &Facts, pid: u32, group: i64, between: impl FnOnce()) {
         let concern = facts.sent(nr::GETPGRP, &NONE, pid);
         between();
@@ -214,13 +220,13 @@ mod tests {
         let facts = Facts::default();
         ask(&facts, 1, 7, || {});
         assert_eq!((group(&facts, 1), group(&facts, 2)), (Some(7), None));
-        // From when the call is sent until it has returned.
+        // `setpgid` invalidates the cache both when it is sent and when it returns.
         let concern = facts.sent(nr::SETPGID, &NONE, 2);
         assert_eq!(group(&facts, 1), None);
         ask(&facts, 1, 7, || {});
         facts.replied(2, concern, 0, &[]);
         assert_eq!(group(&facts, 1), None);
-        // Home says that something has changed while it is asked.
+        // Home reports a change while the query is in flight.
         ask(&facts, 1, 7, || facts.doubt());
         assert_eq!(group(&facts, 1), None);
         facts.end();

@@ -1,6 +1,7 @@
-//! Places in the memory that an embedded node shares with its home, for the contents of large operations on home objects and files.
+//! Allocates buffers in the memory that an embedded node shares with its home, for large reads and writes.
 //!
-//! The place of an operation is lent until home has answered it, whatever has become of the guest: until then a deputy may use it.
+//! A buffer stays allocated until home has answered its operation, even if the guest has exited, because a
+//! deputy may still be using it.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,33 +12,33 @@ use afield_link::sys::{AREA_BYTES, Area, Data, Room};
 
 use crate::sys::memory;
 
-/// A place is a row of these.
+/// The allocation unit. A buffer consists of contiguous slots.
 const SLOT_BYTES: usize = 64 << 10;
 
-/// How many there are.
+/// Number of slots in the shared memory.
 const SLOTS: usize = AREA_BYTES / SLOT_BYTES;
 
-/// Operations with less than that have their contents in their frames.
+/// Minimum size of a shared memory buffer. Smaller payloads are sent inline in frames.
 pub const LENGTH_MIN: usize = 8 << 10;
 
-/// Longest place.
+/// Maximum size of a shared memory buffer.
 pub const LENGTH_MAX: usize = 16 * SLOT_BYTES;
 
-/// The memory and what of it is lent.
+/// The allocator for memory shared with home.
 #[derive(Debug)]
 pub struct Leases {
     area: Area,
-    /// Which slots are lent.
+    /// Whether each slot is allocated.
     lent: Mutex<[bool; SLOTS]>,
-    /// By the frame that asked home.
+    /// The buffers of in-flight operations, by frame ID.
     asked: Mutex<HashMap<u64, Lease>>,
 }
 
-/// A place that is lent; given back when it is dropped.
+/// A buffer in memory shared with home. It is freed on drop.
 #[derive(Debug)]
 pub struct Lease {
     leases: Arc<Leases>,
-    /// Its first slot, and how many it has.
+    /// The index of the buffer's first slot; `count` is the number of slots.
     first: usize,
     count: usize,
     length: usize,
@@ -48,7 +49,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Leases {
-    /// Of this memory.
+    /// Maps the shared memory `file` and creates an allocator for it.
     pub fn new(file: BorrowedFd<'_>) -> io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             area: Area::map(file)?,
@@ -57,14 +58,15 @@ impl Leases {
         }))
     }
 
-    /// A place for so many bytes. `None` if these are better sent, or all is lent.
+    /// Allocates a buffer of `length` bytes. Returns `None` if the length is out of range or no space is
+    /// free.
     pub fn lend(self: &Arc<Self>, length: usize) -> Option<Lease> {
         if !(LENGTH_MIN..=LENGTH_MAX).contains(&length) {
             return None;
         }
         let count = length.div_ceil(SLOT_BYTES);
         let mut lent = lock(&self.lent);
-        // The lowest, so that little of the memory is ever used.
+        // First fit, so that little of the memory is ever touched.
         let first = lent.windows(count).position(|row| !row.contains(&true))?;
         lent[first..first + count].fill(true);
         Some(Lease {
@@ -75,36 +77,36 @@ impl Leases {
         })
     }
 
-    /// The operation under this frame id uses a place.
+    /// Keeps a buffer allocated for the operation with frame ID `id`.
     pub fn keep(&self, id: u64, lease: Lease) {
         lock(&self.asked).insert(id, lease);
     }
 
-    /// Home has answered that operation, or it could not be sent.
+    /// Takes the buffer of an operation that home has answered or that could not be sent.
     pub fn take(&self, id: u64) -> Option<Lease> {
         lock(&self.asked).remove(&id)
     }
 }
 
 impl Lease {
-    /// Where, and how many bytes.
+    /// Returns the buffer's offset in the shared memory and its length.
     pub fn place(&self) -> (usize, usize) {
         (self.first * SLOT_BYTES, self.length)
     }
 
-    /// Puts these bytes there, of which there must be no more than the place has.
+    /// Copies `bytes`, which must fit, to the start of the buffer.
     pub fn put(&self, bytes: &[u8]) {
         let fits = bytes.len() <= self.length && self.leases.area.put(self.first * SLOT_BYTES, bytes);
         debug_assert!(fits);
     }
 
-    /// Copies as many of the first bytes that are there as `bytes` has, of which there must be no more than the place has.
+    /// Fills `bytes`, which must not be longer than the buffer, from the start of the buffer.
     pub fn get(&self, bytes: &mut [u8]) {
         let fits = bytes.len() <= self.length && self.leases.area.get(self.first * SLOT_BYTES, bytes);
         debug_assert!(fits);
     }
 
-    /// Gives back what lies behind so many bytes.
+    /// Shrinks the buffer to `length` bytes and frees the unused slots.
     pub fn shrink(&mut self, length: usize) {
         self.length = self.length.min(length);
         let count = self.length.div_ceil(SLOT_BYTES).clamp(1, self.count);
@@ -112,13 +114,13 @@ impl Lease {
         self.count = count;
     }
 
-    /// All of it, for a system call to write to.
+    /// Returns the whole buffer as the destination for a system call.
     pub fn room(&self) -> Room<'_> {
         let room = self.leases.area.room(self.first * SLOT_BYTES, self.length);
         room.unwrap_or_else(|| (&mut [][..]).into())
     }
 
-    /// The first `count` bytes that are there.
+    /// Returns the first `count` bytes of the buffer.
     pub fn data(&self, count: usize) -> Data<'_> {
         let data = self
             .leases
@@ -127,7 +129,7 @@ impl Lease {
         data.unwrap_or_else(|| (&[][..]).into())
     }
 
-    /// Fills it, from `start`, with guest memory.
+    /// Copies guest memory at `address` into the buffer at offset `start`.
     pub fn read_guest(&self, tid: i32, address: u64, start: usize, length: usize) -> io::Result<()> {
         let length = length.min(self.length.saturating_sub(start));
         match self.leases.area.room(self.first * SLOT_BYTES + start, length) {

@@ -1,10 +1,10 @@
-//! The node's side of files: what the node's kernel asks of the world's root.
+//! The node's side of file access: serves the sandbox's root file system.
 //!
-//! * [`fs`]: the file door, which answers it.
-//! * [`facts`]: what home has said of guests and of its machine.
-//! * [`session`]: what the door's threads share, and what they need of the session around them.
-//! * [`store`]: contents of homes' files, kept from session to session.
-//! * [`leases`]: places in memory that a home on this machine shares.
+//! * [`fs`]: the FUSE server.
+//! * [`facts`]: cached results of queries to home about guests and the machine.
+//! * [`session`]: state shared by the server's threads, and their interface to the session.
+//! * [`store`]: the disk cache of homes' file contents, which persists across sessions.
+//! * [`leases`]: buffers in memory shared with a home on the same machine.
 
 pub mod facts;
 pub mod fs;

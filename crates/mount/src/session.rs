@@ -1,4 +1,4 @@
-//! What the threads that serve files share, and what they need of the session around them.
+//! State shared by the FUSE server's threads, and their interface to the enclosing session.
 
 use std::fmt::Debug;
 use std::io;
@@ -18,96 +18,100 @@ use crate::fs::connections::ConnectionSet;
 use crate::fs::{Files, HomeReply};
 use crate::leases::{Lease, Leases};
 
-/// Stack of a session's threads; none of them recurses.
+/// Stack size of a session's threads, none of which recurses.
 const STACK_BYTES: usize = 256 << 10;
 
-/// What the threads that serve files share.
+/// State shared by the FUSE server's threads.
 #[derive(Debug)]
 pub struct Shared {
-    /// To home.
+    /// The sending half of the link to home.
     pub writer: Writer,
-    /// What home can be asked to do.
+    /// The RPC client for home's control interface.
     pub home: HomeClient<Remote<Writer>>,
-    /// Who is in the world.
+    /// The registry of guests in the sandbox.
     pub guests: Guests,
-    /// What home has said of them and of its machine.
+    /// Cached results of queries to home about guests and the machine.
     pub facts: Facts,
-    /// The file door.
+    /// The FUSE server's state.
     pub files: Files,
-    /// Places in memory that is shared with home, if this node is embedded.
+    /// The allocator for memory shared with home, if this node is embedded.
     pub leases: Option<Arc<Leases>>,
-    /// What they are a part of.
+    /// The session that the FUSE server belongs to.
     pub session: Box<dyn Session>,
 }
 
-/// The session, as far as the file door needs it.
+/// The services that the FUSE server needs from its session.
 pub trait Session: Debug + Send + Sync {
-    /// Has the tracer do something, after what it was ordered before.
+    /// Queues a command for the tracer. Commands are executed in order.
     fn order(&self, order: Order);
 
-    /// Has the memory thread do something: whoever serves files must not touch guest memory, which may be a file's.
+    /// Runs a task on the memory thread. FUSE server threads must not access guest memory, which may be
+    /// backed by a file that they serve.
     fn with_memory(&self, task: MemoryTask);
 
-    /// A handle for a new home object.
+    /// Allocates a handle for a new home-side object.
     fn new_handle(&self) -> u64;
 
-    /// Has the kernel write out what guests have stored in mapped files of these connections. Waits for that.
+    /// Makes the kernel write back dirty mapped pages on the given FUSE connections, and waits for it.
     ///
     /// # Errors
-    /// The kernel's, or nobody can do it.
+    /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Sees to an operation on a home object that is about to go there under a frame id. False: it goes.
+    /// Lets the session handle an object operation with frame ID `id` locally. Returns false if it must be
+    /// sent to home.
     fn takes(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Interrupts a request that has not gone home. False: home has it.
+    /// Interrupts a request that the session handles locally. Returns false if the request was sent to home.
     fn interrupts(&self, id: u64) -> bool;
 }
 
-/// Work that touches guest memory.
+/// A task for the memory thread, which may access guest memory.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
-/// What the file door has the tracer do. Threads are named by their id in the session's pid namespace.
+/// A command from the FUSE server to the tracer. Thread IDs are in the session's pid namespace.
 pub enum Order {
-    /// Give `reply`, an `EINTR`, to a thread whose call is to be restarted as natively.
+    /// Deliver `reply`, an `EINTR`, and restart the thread's system call as the kernel would natively.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
-    /// Give `reply` to a thread, and correct the result of its call.
+    /// Deliver `reply` to a thread, and correct the result of its system call.
     Correct {
         tid: i32,
         correction: Correction,
         reply: Vec<u8>,
     },
-    /// The working directory of a thread's process has links that are descriptors: have the notify door see which it reads. Then do this.
+    /// Have the syscall supervisor intercept `readlink` for a process whose working directory contains
+    /// descriptor links, then run `then`.
     WatchLinks {
         tid: i32,
         then: Box<dyn FnOnce() + Send>,
     },
-    /// Whoever stops from now on stays so: the kernel is being told of changed files.
+    /// Keep every thread that stops from now on stopped, because the kernel's file caches are being
+    /// invalidated.
     Hush,
-    /// Give `reply` to a thread, which is to stop before it gets to know it.
+    /// Deliver `reply` to a thread, and stop the thread before it returns to user mode.
     ReplyHushed { tid: i32, reply: HomeReply },
 }
 
-/// What is put right of a call's result, where the node's kernel cannot show an object as it is.
+/// A correction to a system call's result, for objects that the node's kernel cannot represent accurately.
 #[derive(Debug)]
 pub enum Correction {
-    /// The file is this one, by home's `struct stat`.
+    /// Replace the result with this `struct stat` from home.
     Status(Box<[u8; STAT_BYTES]>),
-    /// The owner is what home says of the file that is shown.
+    /// Replace the reported owner with the file's real owner at home.
     Owners,
-    /// It is the name of a descriptor that a `readlink` has read: the notify door knows it. `former`: what its buffer held before, as the
-    /// name shown may be shorter.
+    /// Replace the target that `readlink` returned for a descriptor link with the one from the syscall
+    /// supervisor. `former` holds the buffer's previous contents, since the real target may be shorter.
     Link { former: Vec<u8> },
-    /// It opens what is no link natively.
+    /// Redo an `O_NOFOLLOW` open of a `/proc` entry that is not natively a symbolic link.
     Opening,
-    /// `statfs` shows a file system of this type, mounted with these flags.
+    /// Make `statfs` report this file system type and these mount flags.
     FileSystem { kind: u32, flags: u32 },
 }
 
-/// Bytes of the kernel's `struct stat` on x86-64.
+/// Size of the kernel's `struct stat` on x86-64.
 pub const STAT_BYTES: usize = 144;
 
-/// True for calls whose result can be corrected by home's `struct stat`.
+/// Returns whether a system call's result can be corrected with home's `struct stat`.
 pub fn is_status_call(number: u64) -> bool {
     matches!(
         number as i64,
@@ -116,12 +120,12 @@ pub fn is_status_call(number: u64) -> bool {
 }
 
 impl Shared {
-    /// Has the memory thread do something.
+    /// Runs a task on the memory thread, which may access guest memory.
     pub fn with_memory(&self, task: MemoryTask) {
         self.session.with_memory(task);
     }
 
-    /// The place in shared memory that the operation under this frame id had, which is over.
+    /// Takes the shared memory buffer of the finished operation with frame ID `id`.
     pub fn take_lease(&self, id: u64) -> Option<Lease> {
         self.leases.as_ref()?.take(id)
     }
@@ -137,7 +141,7 @@ impl Shared {
     }
 }
 
-/// Starts a thread of the session.
+/// Spawns a named, detached session thread.
 pub fn start(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name(name.to_owned())

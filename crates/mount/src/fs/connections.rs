@@ -1,14 +1,15 @@
-//! The world's FUSE connections: one for each of home's file systems that guests tell apart by their numbers (`st_dev`), since a
-//! FUSE mount has one number.
+//! The sandbox's FUSE connections. A FUSE mount has a single device number (`st_dev`), so each home file
+//! system that guests must distinguish needs its own connection.
 //!
-//! They are served as one. The kernel numbers the requests of each from the same beginning; so a number that leaves this module has the
-//! connection's in bits that the kernel does not reach, and so does what the kernel calls a poll's waiters by. Nodes are home's, and
-//! go by the same numbers in all of them. Connection 0 has the root.
+//! One server handles all connections. The kernel numbers requests per connection, so this module stores the
+//! connection index in unused high bits of request IDs and poll handles. Inode IDs are assigned by home and
+//! are the same on all connections. Connection 0 holds the root file system.
 //!
-//! Home's first message says what is mounted where, and the start of a job says it again if that has changed; spare connections exist for this.
-//! A connection's root is a directory of init's alone, in which it finds a place of home's tree once more by node number; that is what it
-//! mounts. Names on the way to a mount must stay valid, or the mount would go with them: the kernel is told that they expire (Linux 6.2), asks
-//! again, and drops the mount only if home has unmounted it.
+//! Home's first message carries its mount table, which is sent again at the start of a job if it has changed;
+//! spare connections exist for this. A connection's root is a directory private to init, in which init looks
+//! up a mount point of home's tree by inode ID and then mounts the result. Directory entries on the path to a
+//! mount must stay valid, or the mount would be detached. They are therefore only expired (Linux 6.2): the
+//! kernel looks them up again and drops the mount only if home has unmounted it.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -27,33 +28,33 @@ use super::request_buffers::Intake;
 use crate::leases::Lease;
 use crate::sys::memory;
 
-/// Where the connection is in a number.
+/// Bit position of the connection index in request IDs and poll handles.
 const SHIFT: u32 = 48;
 const OF_KERNEL: u64 = (1 << SHIFT) - 1;
 
-/// The connection that a request came on.
+/// Returns the index of the FUSE connection on which a request arrived.
 pub fn connection_of(unique: u64) -> usize {
     (unique >> SHIFT) as usize % FILE_SYSTEMS_MAX
 }
 
-/// A set of connections.
+/// A bit set of FUSE connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConnectionSet(u64);
 
 const _: () = assert!(FILE_SYSTEMS_MAX <= u64::BITS as usize);
 
 impl ConnectionSet {
-    /// Each of them.
+    /// The set of all connections.
     pub const ALL: Self = Self(u64::MAX);
-    /// The root's.
+    /// The set containing only the root file system's connection.
     pub const ROOT: Self = Self(1);
 
-    /// One more.
+    /// Adds a connection to the set.
     pub fn add(&mut self, connection: usize) {
         self.0 |= 1 << (connection % FILE_SYSTEMS_MAX);
     }
 
-    /// True if it is one of them.
+    /// Returns whether the set contains a connection.
     pub fn has(self, connection: usize) -> bool {
         connection < FILE_SYSTEMS_MAX && self.0 & 1 << connection != 0
     }
@@ -77,19 +78,19 @@ impl From<u64> for ConnectionSet {
     }
 }
 
-/// The session's devices, which never wait.
+/// The session's FUSE devices, in non-blocking mode.
 #[derive(Debug)]
 pub struct Connections {
     devices: Vec<OwnedFd>,
-    /// Says which of several the kernel has asked something on.
+    /// The epoll instance that watches the devices, if there are several.
     ready: Option<OwnedFd>,
 }
 
 impl Connections {
-    /// Of devices in the order of their connections, at least one and at most [`FILE_SYSTEMS_MAX`].
+    /// Takes ownership of between one and [`FILE_SYSTEMS_MAX`] FUSE devices, ordered by connection index.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the count is out of range or a system call fails.
     pub fn new(devices: Vec<OwnedFd>) -> io::Result<Self> {
         if devices.is_empty() || devices.len() > FILE_SYSTEMS_MAX {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -113,30 +114,30 @@ impl Connections {
         Ok(Self { devices, ready })
     }
 
-    /// How many there are.
+    /// Returns the number of FUSE connections.
     pub fn count(&self) -> usize {
         self.devices.len()
     }
 
-    /// Those of a set, by what notices are written to.
+    /// Returns the devices of the given connections, for writing notifications.
     pub fn some(&self, of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
         some(&self.devices, of)
     }
 
-    /// Waits until the kernel has asked something.
+    /// Blocks until a request is pending on any connection.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Returns the error from `poll`.
     pub fn wait(&self) -> Result<(), Errno> {
         let any = self.ready.as_ref().unwrap_or(&self.devices[0]);
         retry_on_intr(|| poll(&mut [PollFd::new(any, PollFlags::IN)], None)).map(drop)
     }
 
-    /// Gives `serve` what the kernel has asked so far, request by request, with the data of a write that is in shared memory, but not
-    /// more than `most`. True if there was no more.
+    /// Calls `serve` for up to `most` pending requests, passing any write data in shared memory separately.
+    /// Returns true if no requests remain.
     ///
     /// # Errors
-    /// The root's, when it is not mounted any more.
+    /// Fails if the root file system is no longer mounted.
     pub fn drain(
         &self,
         intake: &mut Intake,
@@ -162,7 +163,7 @@ impl Connections {
             match self.drain_one(connection, intake, &mut most, &mut serve) {
                 Ok(drained) => all &= drained,
                 Err(error) if connection == 0 => return Err(error),
-                // Home has unmounted it, and the kernel has been told.
+                // Home has unmounted this file system, and the kernel has dropped the mount.
                 Err(_) => epoll::delete(ready, &self.devices[connection])?,
             }
         }
@@ -187,7 +188,7 @@ impl Connections {
                     serve(request, data);
                 }
                 Err(Errno::AGAIN) => return Ok(true),
-                // Interrupted, or the request was taken back before it was read.
+                // The read was interrupted, or the request was aborted before it was read.
                 Err(Errno::INTR | Errno::NOENT) => {}
                 Err(error) => return Err(error),
             }
@@ -195,10 +196,10 @@ impl Connections {
         Ok(false)
     }
 
-    /// Gives the kernel a whole reply.
+    /// Writes a complete reply to the FUSE device on which its request arrived.
     ///
     /// # Errors
-    /// The device's.
+    /// Returns the error from writing to the device.
     pub fn reply(&self, reply: &[u8]) -> Result<(), Errno> {
         let Ok((mut header, rest)) = ReplyHeader::read_from_prefix(reply) else {
             return Err(Errno::INVAL);
@@ -209,14 +210,14 @@ impl Connections {
         retry_on_intr(|| rustix::io::writev(device, &parts)).map(drop)
     }
 
-    /// The same with data that is in shared memory.
+    /// Writes a reply whose data is in shared memory to the FUSE device.
     pub fn reply_with(&self, mut header: ReplyHeader, data: Data<'_>) -> io::Result<()> {
         let device = self.device(header.unique)?;
         header.unique &= OF_KERNEL;
         memory::write_both(device.as_fd(), header.as_bytes(), data)
     }
 
-    /// Tells the kernel of a poll's waiters that they are to look again; those that have gone do not matter.
+    /// Wakes the waiters on a FUSE poll handle. Stale handles are ignored.
     pub fn wake(&self, kernel_handle: u64) {
         let header = ReplyHeader {
             length: (size_of::<ReplyHeader>() + size_of::<NotifyPoll>()) as u32,
@@ -237,7 +238,7 @@ impl Connections {
     }
 }
 
-/// Those of these devices, in the order of their connections, that belong to a set.
+/// Selects the devices of the connections in `of`. `devices` is ordered by connection index.
 pub fn some(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
     devices
         .iter()
@@ -246,7 +247,7 @@ pub fn some(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = Borr
         .map(|(_, device)| device.as_fd())
 }
 
-/// Puts the connection into the numbers of a request that are the kernel's own.
+/// Tags the kernel-assigned IDs in a request with the connection index.
 fn number(request: &mut [u8], connection: usize) {
     let tag = (connection as u64) << SHIFT;
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
@@ -268,8 +269,11 @@ fn number(request: &mut [u8], connection: usize) {
     }
 }
 
-/// Writeback and releases have no caller: their pid is 0. Linux 7.3 may give that of the thread that triggers them. Served as that
-/// thread's own write, the writeback of an `msync` would wait for home, whose reply waits for the page's invalidation, and that for the writeback.
+/// Clears the pid of writeback and release requests, which have no caller. Linux 7.3 may report the thread
+/// that triggered them.
+///
+/// Served as that thread's own write, the writeback of an `msync` would deadlock: it would wait for home,
+/// whose reply waits for the page's invalidation, which waits for the writeback.
 fn clear_false_caller(request: &mut [u8]) {
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
         return;
@@ -332,7 +336,7 @@ mod tests {
         assert_ne!((unique, interrupted), (7, 6));
         assert_eq!((connection_of(unique), connection_of(interrupted)), (last, last));
         assert_eq!((unique & OF_KERNEL, interrupted & OF_KERNEL), (7, 6));
-        // Cut off, it is left as it is.
+        // A truncated request is left unchanged.
         number(&mut [1, 2, 3], 1);
     }
 

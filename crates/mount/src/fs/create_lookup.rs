@@ -1,13 +1,14 @@
-//! Names that are looked for only to be made.
+//! Skips the lookup round trip that precedes an exclusive create.
 //!
-//! Before a name is made the kernel asks whether there is one. Where the call fails if there is, nothing depends on the answer: home says
-//! so when it is asked to make it. So the answer is that there is none, and making a name is one round trip.
+//! The kernel looks a name up before creating it. If the system call fails on an existing name, the lookup
+//! result is irrelevant, because home reports the conflict in its reply to the create. The lookup is
+//! therefore answered locally with `ENOENT`, and creation takes one round trip.
 //!
-//! The question does not say for what it is; the call does in which its thread waits. It has to be the last name of the call's path, not
-//! one on the way there. That is certain where the path has no other, or leads to the directory by names that are relied on, of which
-//! none is a link.
+//! A FUSE lookup does not state its purpose, so the session inspects the system call in which the caller is
+//! blocked. The name must be the last component of that call's path. This is certain if the path has only one
+//! component, or resolves to the directory through cached entries without symbolic links.
 //!
-//! A name that something is mounted on is never said to be missing: the kernel would take the mount away from everybody.
+//! A mount point is never reported as missing, because the kernel would detach the mount for all guests.
 
 use afield_abi::fuse::Opcode;
 
@@ -18,10 +19,11 @@ use crate::descriptors::{CurrentCall, current_call};
 use crate::session::Shared;
 use crate::sys::memory;
 
-/// A path in a thread's memory, and the directory that it begins in if it does not say: a descriptor, or [`libc::AT_FDCWD`].
+/// A path argument: the base directory for a relative path (a descriptor or [`libc::AT_FDCWD`]) and the
+/// path's address in guest memory.
 type Place = (i32, u64);
 
-/// The name that a call makes, which fails if there is one.
+/// Returns the path argument of a system call that creates a name and fails if it exists.
 fn made_by(call: &CurrentCall) -> Option<Place> {
     const HERE: i32 = libc::AT_FDCWD;
     let [first, second, third, ..] = call.arguments;
@@ -33,24 +35,26 @@ fn made_by(call: &CurrentCall) -> Option<Place> {
         libc::SYS_mkdirat | libc::SYS_mknodat => Some((first as i32, second)),
         libc::SYS_symlink => Some((HERE, second)),
         libc::SYS_symlinkat => Some((second as i32, third)),
-        // Of `link` the kernel has more to say before it asks home: that something is a directory, or elsewhere.
+        // `link` is excluded: the kernel may fail it before asking home, if the source is a directory or on
+        // another mount.
         _ => None,
     }
 }
 
-/// A name that is looked for in a call that makes one.
+/// A lookup made during a system call that creates a name exclusively.
 #[derive(Debug)]
 pub struct Sought {
     tid: i32,
     place: Place,
     directory: u64,
     name: Box<[u8]>,
-    /// The call makes a directory: its path may end with a slash. Others fail for that, differently where the name is there.
+    /// The call creates a directory, so its path may end with a slash. Other calls then fail with an error
+    /// that depends on whether the name exists.
     slashes: bool,
 }
 
 impl Sought {
-    /// What a request looks for; `None` if the call makes nothing.
+    /// Describes a lookup request. Returns `None` unless the caller is creating a name exclusively.
     pub fn by(shared: &Shared, request: &Request<'_>) -> Option<Self> {
         if request.opcode != Opcode::Lookup || shared.files.places.is_maker(request.header.pid) {
             return None;
@@ -71,7 +75,8 @@ impl Sought {
         })
     }
 
-    /// Has the request answered if it is this name that is made, or served once more.
+    /// Asynchronously answers the lookup with `ENOENT` if it is for the name being created, and otherwise
+    /// serves it normally.
     pub fn look(self, shared: &Shared, request: &Request<'_>) -> Outcome {
         deferred::look(shared, request, move |shared| match self.is_made(shared) {
             true => Err(libc::ENOENT),
@@ -79,7 +84,7 @@ impl Sought {
         })
     }
 
-    /// Whether the call's path ends with this name, in this directory.
+    /// Returns whether the name being looked up is the last component of the call's path.
     fn is_made(&self, shared: &Shared) -> bool {
         let Some(path) = read(self.tid, self.place, self.slashes) else {
             return false;
@@ -119,7 +124,7 @@ mod tests {
         assert_eq!(name(libc::SYS_open, [8, new, 0, 0, 0, 0]), Some((here, 8)));
         assert_eq!(name(libc::SYS_open, [8, libc::O_CREAT as u64, 0, 0, 0, 0]), None);
         assert_eq!(name(libc::SYS_openat, [3, 8, new, 0, 0, 0]), Some((3, 8)));
-        // As a register has it.
+        // `AT_FDCWD` zero-extended, as it appears in a register.
         let register = u64::from(here as u32);
         assert_eq!(
             name(libc::SYS_mkdirat, [register, 8, 0, 0, 0, 0]),

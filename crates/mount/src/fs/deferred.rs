@@ -1,7 +1,8 @@
-//! What has to be found out about a process before another one's request can be served.
+//! Defers requests that can be served only after inspecting a process.
 //!
-//! The kernel lets nobody look at much of a process that executes a program before its descriptors are closed that are to be, and of each it tells the
-//! file door, and waits. So whoever serves requests must not look: the memory thread does, and has the request served then.
+//! During `execve`, the kernel blocks most inspection of the process until its close-on-exec descriptors are
+//! closed, and each close waits for the FUSE server. The server thread must therefore not inspect processes.
+//! The memory thread does so instead, and then serves the request again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -9,31 +10,32 @@ use std::sync::{Arc, Mutex};
 use super::{Outcome, Request, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// What was found out.
+/// The result of inspecting processes for a deferred request.
 #[derive(Debug)]
 pub enum Found {
-    /// Nobody executes the file.
+    /// No guest is executing the file.
     Unexecuted,
-    /// A name is not looked for only to be made.
+    /// The lookup is not for a name that is being created exclusively, so it must go to home.
     Sought,
-    /// What the node's kernel says of a guest, if it is still there.
+    /// The node's version of a guest's `/proc` file, or `None` if the guest has exited.
     Half(Option<String>),
 }
 
-/// What was found out for requests that are served next, by their number.
+/// Inspection results for deferred requests that are about to be served, by request ID.
 #[derive(Debug, Default)]
 pub struct Aside {
     found: Mutex<HashMap<u64, Found>>,
 }
 
 impl Aside {
-    /// What was found out for a request.
+    /// Takes the inspection result for a request.
     pub fn take(&self, unique: u64) -> Option<Found> {
         lock(&self.found).remove(&unique)
     }
 }
 
-/// Has a request served once more when `look` has found out what it needs, or answered with the errno that it gives.
+/// Runs `look` on the memory thread, then serves the request again, or fails it with the errno that `look`
+/// returns.
 pub fn look(
     shared: &Shared,
     request: &Request<'_>,

@@ -1,13 +1,15 @@
 //! FIFOs and devices in home's tree.
 //!
-//! The node's kernel would open them itself. So a lookup for `open` finds a regular file in their place, whose opening the
-//! deputy does; all other calls see what they are. The session knows which call looks by asking the kernel what the
-//! waiting thread is in. Such names are never cached.
+//! The node's kernel would open these files itself. A lookup made for `open` therefore returns a regular file
+//! as a proxy, which the deputy opens; all other calls see the real file type. The session identifies the
+//! call by asking the kernel which system call the thread is blocked in. Such names are never cached.
 //!
-//! `fstat` of such a descriptor would show a regular file. The session has the tracer stop the thread at the call's end and correct the result
-//! ([`Correction`](crate::session::Correction)), so only such descriptors pay for it.
+//! `fstat` on such a descriptor would show a regular file. The tracer stops the thread at system call exit
+//! and corrects the result ([`Correction`](crate::session::Correction)), so only these descriptors incur the
+//! cost.
 //!
-//! Shells open `/dev/tty` at each start. Where home has said that a guest has no controlling terminal, it is not asked again.
+//! Shells open `/dev/tty` on every start. Once home has reported that a guest has no controlling terminal,
+//! that open fails locally.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -21,16 +23,17 @@ use crate::descriptors::current_call;
 use crate::facts::Question;
 use crate::session::Shared;
 
-/// Special files on their way to be opened, or open: each `open` has a node of its own, as it has a description of its
-/// own at home.
+/// Proxy inodes for special files that are open or being opened. Each `open` gets its own inode, matching its
+/// open file description at home.
 #[derive(Debug, Default)]
 pub struct Special {
     nodes: Mutex<Nodes>,
-    /// The directory in which [`TERMINAL`] is the controlling terminal's device, for everybody, until home says otherwise.
+    /// The directory in which [`TERMINAL`] is known to be the controlling terminal device, accessible to all
+    /// users. Valid until home invalidates it.
     terminals: Mutex<Option<u64>>,
 }
 
-/// The name of the controlling terminal's device, and its number.
+/// The file name of the controlling terminal device; `TERMINAL_DEVICE` is its device number.
 const TERMINAL: &[u8] = b"tty";
 const TERMINAL_DEVICE: (u32, u32) = (5, 0);
 
@@ -42,11 +45,11 @@ struct Nodes {
 
 #[derive(Debug, Clone, Copy)]
 struct Opened {
-    /// Home's node of the file.
+    /// Home's inode ID of the special file.
     node: u64,
-    /// What the deputy has opened it as.
+    /// The object handle, once the deputy has opened the file.
     handle: Option<u64>,
-    /// It is the controlling terminal's device.
+    /// The file is the controlling terminal device (`/dev/tty`).
     terminal: bool,
 }
 
@@ -64,17 +67,17 @@ impl Special {
         own
     }
 
-    /// Home's node of the file.
+    /// Returns home's inode ID for a proxy inode.
     pub fn node(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own).map(|opened| opened.node)
     }
 
-    /// What the deputy has opened it as.
+    /// Returns the object handle for a proxy inode, once the deputy has opened the file.
     pub fn handle(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own)?.handle
     }
 
-    /// Whether it is the controlling terminal's device.
+    /// Returns whether a proxy inode stands for the controlling terminal device.
     pub fn is_terminal(&self, own: u64) -> bool {
         lock(&self.nodes)
             .known
@@ -82,7 +85,7 @@ impl Special {
             .is_some_and(|opened| opened.terminal)
     }
 
-    /// Home says that something has changed.
+    /// Drops the cached location of `/dev/tty` if an invalidation from home affects its directory.
     pub fn changed(&self, change: &Change<'_>) {
         let mut terminals = lock(&self.terminals);
         let is_theirs = match change {
@@ -96,14 +99,14 @@ impl Special {
         }
     }
 
-    /// The deputy has opened it.
+    /// Records the handle under which the deputy has opened a special file.
     pub fn opened(&self, own: u64, handle: u64) {
         if let Some(opened) = lock(&self.nodes).known.get_mut(&own) {
             opened.handle = Some(handle);
         }
     }
 
-    /// The node's kernel has forgotten it. Gives home's node.
+    /// Removes a proxy inode that the kernel has forgotten. Returns home's inode ID.
     pub fn forget(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.remove(&own).map(|opened| opened.node)
     }
@@ -114,9 +117,10 @@ pub fn is_special(mode: u32) -> bool {
     matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
 }
 
-/// Makes a lookup's reply what the caller's system call needs.
+/// Makes the lookup reply for a special file uncacheable, and substitutes a regular proxy file if the caller
+/// is opening it.
 ///
-/// `directory`: where it was looked for, if that was by the name of the controlling terminal's device.
+/// `directory` is the parent directory if the name looked up was `tty`.
 pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: &mut EntryReply) {
     const FOR_ALL: u32 = 0o666;
     let (major, minor) = TERMINAL_DEVICE;
@@ -143,14 +147,14 @@ pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: 
     }
 }
 
-/// The flags with which a thread is opening something, if it is.
+/// Returns the open flags if a thread is blocked in a system call that opens a file.
 fn opens_with(tid: i32) -> Option<i32> {
     let call = current_call(tid)?;
     let flags = match call.number as i64 {
         libc::SYS_open => call.arguments[1],
         libc::SYS_openat => call.arguments[2],
         libc::SYS_creat => 0,
-        // Its flags are in memory that this thread must not touch; O_PATH is rare.
+        // The flags are in guest memory, which this thread must not access; `O_PATH` is rare.
         libc::SYS_openat2 => 0,
         _ => return None,
     };
@@ -161,13 +165,14 @@ fn opens(flags: i32) -> bool {
     flags & libc::O_PATH == 0
 }
 
-/// The directory in which a request looks for the name of the controlling terminal's device.
+/// Returns the parent directory if a request is a lookup of `tty`.
 pub fn terminal_sought(request: &Request<'_>) -> Option<u64> {
     let is_sought = request.opcode == Opcode::Lookup && request.name().is_ok_and(|name| *name == *TERMINAL);
     is_sought.then_some(request.header.node)
 }
 
-/// Whether a request looks for the controlling terminal's device to open it, for a guest of which home has said that it has none.
+/// Returns whether a request looks up `/dev/tty` in order to open it, for a guest known to have no
+/// controlling terminal.
 pub fn has_no_terminal(shared: &Shared, request: &Request<'_>, caller: Option<(i32, u32)>) -> bool {
     const PLAIN: i32 = libc::O_ACCMODE | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_CLOEXEC;
     let Some(directory) = terminal_sought(request) else {

@@ -1,14 +1,14 @@
-//! What a home on this machine hands over to be used without it: guests' connections ([`streams`](super::handles)), and files of home's that
-//! are read from one end to the other.
+//! Uses descriptors that a home on the same machine hands over: guests' sockets
+//! ([`streams`](super::handles)), and files that are read sequentially.
 //!
-//! From such a file the session reads by itself what home's kernel has in memory; what it has not, home is asked for as before. What is read is never
-//! older than what home would have said: what the node's kernel has of it then, home's news make it forget, and it waits for pages that are
-//! being read. So nothing is read here of a file to which this session has written something that home has not done yet; and no longer
-//! when home has said that it has changed, since it might not be watched any more.
+//! A file is handed over after eight sequential reads of at least 64 KiB each, if it is read-only and home
+//! sends invalidations for it. The session then reads directly from home's page cache (`RWF_NOWAIT`) and
+//! forwards cache misses to home as before. It closes its descriptor before it asks home to close the file.
 //!
-//! A file is handed over after eight sequential reads of at least 64 KiB each, if it is only read from and the node will be told of changes.
-//! The session reads what home's page cache has (`RWF_NOWAIT`) and asks home for the rest. It closes the file before it tells home to close its
-//! own.
+//! A direct read never returns older data than home would have: home's invalidations drop the node's cached
+//! pages, and wait for page reads in progress. For this to hold, a file is not read directly while this
+//! session has unconfirmed writes to it, or after home has reported a change, since home may have stopped
+//! watching it.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,25 +26,25 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, TRANSFER_BYTES_MAX, lock};
 
-/// After so many reads, each of which begins where the one before has ended, home is asked for a file.
+/// Number of sequential reads after which home is asked to hand over a file's descriptor.
 const READS: u32 = 8;
 
-/// Shorter ones do not count.
+/// Minimum size of a read that counts as sequential.
 const READ_BYTES_MIN: u64 = 64 << 10;
 
-/// Most files that are held.
+/// Maximum number of handed-over files that the session keeps open.
 const FILES_MAX: usize = 64;
 
-/// Most files of which is known how they are read.
+/// Maximum number of files whose read pattern is tracked.
 const FOLLOWED_MAX: usize = 1024;
 
-/// Most connections that nobody has asked for.
+/// Maximum number of received sockets that have not been claimed yet.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// A connection, by its object's number.
+/// An object handle and the socket that home has handed over for it.
 pub type Connection = (u64, OwnedFd);
 
-/// What has been handed over.
+/// The descriptors handed over by a home on the same machine.
 #[derive(Debug, Default)]
 pub struct Near {
     state: Option<Mutex<State>>,
@@ -54,20 +54,20 @@ pub struct Near {
 struct State {
     fd_channel: FdChannel,
     connections: Vec<Connection>,
-    /// By home's number of the open file.
+    /// The handed-over files, by home's file handle.
     files: HashMap<u64, File>,
-    /// How others are read.
+    /// The read pattern of each open file, by home's file handle.
     followed: HashMap<u64, Followed>,
-    /// Reads with which home is asked for a file, by FUSE's number.
+    /// Pending reads that ask home to hand over the file, by FUSE request ID.
     asked: HashMap<u64, Asked>,
-    /// What has come of those files, of which the link has still to speak.
+    /// Received descriptors whose reply has not yet arrived on the link, by home's file handle.
     came: HashMap<u64, OwnedFd>,
 }
 
 #[derive(Debug)]
 struct File {
     node: u64,
-    /// `None` if reading from it without waiting is not what its file system does.
+    /// The file's descriptor, or `None` if its file system does not support non-blocking reads.
     descriptor: Option<Arc<OwnedFd>>,
 }
 
@@ -81,7 +81,7 @@ struct Followed {
 struct Asked {
     handle: u64,
     node: u64,
-    /// It has changed since.
+    /// The file has changed or been closed since the request was sent.
     is_late: bool,
 }
 
@@ -99,7 +99,7 @@ impl State {
                         self.came.insert(handle, file);
                     }
                 }
-                // There are too many already.
+                // The descriptor was dropped because too many are open.
                 Ok(Some((_, None))) => {}
                 Ok(None) => return,
                 Err(error) => return debug!("receiving a descriptor from home: {error}"),
@@ -109,7 +109,7 @@ impl State {
 }
 
 impl Near {
-    /// For a session whose home hands something over, if it does.
+    /// Creates the state for a session. `fd_channel` is `None` if home cannot pass descriptors.
     pub fn new(fd_channel: Option<FdChannel>) -> Self {
         let state = fd_channel.map(|fd_channel| State {
             fd_channel,
@@ -124,7 +124,7 @@ impl Near {
         }
     }
 
-    /// Connections that have come.
+    /// Takes the sockets received from home so far.
     pub fn connections(&self) -> Vec<Connection> {
         let Some(state) = &self.state else {
             return Vec::new();
@@ -134,7 +134,8 @@ impl Near {
         std::mem::take(&mut state.connections)
     }
 
-    /// Notes a read of which home is about to be asked to put what it reads into shared memory: perhaps it is to hand over the file as well.
+    /// Tracks a shared memory read that is about to be sent. If access is sequential, flags it so that home
+    /// also hands over the file.
     pub fn follow(&self, request: &mut Request<'_>) {
         let Some(state) = &self.state else { return };
         let RequestHeader { unique, node, .. } = request.header;
@@ -167,7 +168,8 @@ impl Near {
         state.asked.insert(unique, asked);
     }
 
-    /// Home has answered a read, or will not.
+    /// Completes a read that asked for a file's descriptor, and keeps the descriptor if it arrived. `reply`
+    /// is `None` if the read failed.
     pub fn answered(&self, unique: u64, reply: Option<&SharedReadReply>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -193,7 +195,7 @@ impl Near {
         }
     }
 
-    /// Home is told that it may close a file.
+    /// Drops the descriptor and state of a file that is about to be closed at home.
     pub fn closed(&self, handle: u64) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -204,7 +206,7 @@ impl Near {
         }
     }
 
-    /// Home says that a file has changed; `None`: everything.
+    /// Drops the descriptors of a file that has changed at home, or of all files if `node` is `None`.
     pub fn changed(&self, node: Option<u64>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -215,14 +217,15 @@ impl Near {
         }
     }
 
-    /// Whether any file has been handed over.
+    /// Returns whether the session holds any file descriptor handed over by home.
     pub fn has_files(&self) -> bool {
         self.state
             .as_ref()
             .is_some_and(|state| !lock(state).files.is_empty())
     }
 
-    /// Reads what a request asks for, if it can be read here and now: `reply` is given the whole reply.
+    /// Serves a read from a handed-over descriptor if that does not block, passing the complete FUSE reply to
+    /// `reply`. Returns whether it did.
     pub fn read(&self, request: &Request<'_>, reply: impl FnOnce(&[u8])) -> bool {
         let (Some(state), Ok(read)) = (&self.state, request.record::<ReadRequest>()) else {
             return false;
@@ -271,7 +274,7 @@ impl Near {
     }
 }
 
-/// Reads all that is asked for, or up to the file's end; `None` if that has to be waited for.
+/// Fills the buffer, or reads to the end of the file. Returns `None` if that would block.
 fn read_at_once(file: impl AsFd, room: &mut [u8], offset: u64) -> Result<Option<usize>, Errno> {
     let length = room.len();
     let mut rooms = [std::io::IoSliceMut::new(room)];
@@ -281,7 +284,7 @@ fn read_at_once(file: impl AsFd, room: &mut [u8], offset: u64) -> Result<Option<
     };
     match read {
         Ok(count) if count == length => Ok(Some(count)),
-        // The node's kernel takes a short read for the end of the file, so it must be.
+        // The node's kernel treats a short read as end of file, so accept one only at the real end.
         Ok(count) => {
             let end = rustix::fs::fstat(&file)?.st_size as u64;
             Ok((offset.saturating_add(count as u64) >= end).then_some(count))
@@ -291,7 +294,7 @@ fn read_at_once(file: impl AsFd, room: &mut [u8], offset: u64) -> Result<Option<
     }
 }
 
-/// Whether there is nothing to be waited for, although the file system does not know how not to (tmpfs).
+/// Returns whether a file is on tmpfs, where reads need not wait although `RWF_NOWAIT` is unsupported.
 fn is_memory(file: impl AsFd) -> Result<bool, Errno> {
     const TMPFS: u64 = libc::TMPFS_MAGIC as u64;
     Ok(rustix::fs::fstatfs(file)?.f_type as u64 == TMPFS)
@@ -335,7 +338,7 @@ mod tests {
         })
     }
 
-    /// Whether home is asked for the file.
+    /// Returns whether a read at `offset` asks home to hand over the file.
     fn asks(near: &Near, offset: u64) -> bool {
         with(&mut read(offset), |request| {
             near.follow(request);
@@ -361,7 +364,7 @@ mod tests {
         file
     }
 
-    /// A session that has been handed a file.
+    /// Returns the state after home has handed over `file`, running `between` before the reply.
     fn with_file(file: &std::fs::File, between: impl FnOnce(&Near)) -> Near {
         let (home, fd_channel) = FdChannel::pair().unwrap();
         let near = Near::new(Some(fd_channel));
@@ -387,7 +390,7 @@ mod tests {
         for from in [0, 1, PIECE as usize * 3, bytes.len()] {
             assert!(contents(&near, from as u64) == at(from), "{from}");
         }
-        // Nobody is asked again.
+        // The descriptor is not requested again.
         assert!(!asks(&near, 0) && !(1..20).any(|n| asks(&near, n * u64::from(PIECE))));
         near.changed(Some(NODE + 1));
         assert!(contents(&near, 0).is_some());

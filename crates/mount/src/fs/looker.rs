@@ -1,11 +1,12 @@
-//! Has the kernel see how long a file is that has changed at home.
+//! The revalidation helper, which makes the kernel refresh the size of a file that has changed at home.
 //!
-//! A guest's `read` ends where the kernel thinks that the file does. Before it reads, the kernel asks for the file's attributes if they are not
-//! valid; but it drops the answer if it has been told meanwhile that they are not, and reads on with what it knew before
-//! (`attr_version` in Linux's FUSE). So a change that comes after another one could hide that. Nothing but an answer tells the kernel what a
-//! file is. So somebody in the world asks, while nothing else is told of changes, and before anybody can have heard of this one.
+//! A guest's `read` stops at the kernel's cached file size. The kernel refreshes invalid attributes before
+//! reading, but if another invalidation arrives meanwhile, it discards the reply and uses the old size
+//! (`attr_version` in Linux's FUSE). A second change could thus hide the first. The kernel accepts attributes
+//! only in replies, so a process in the sandbox looks the file up, while no other invalidation is in progress
+//! and before any guest can have learned of the change.
 //!
-//! That is a process of its own, since init may be waiting for what comes from home later.
+//! The helper is a separate process because init may be blocked on a later frame from home.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -18,28 +19,30 @@ use crate::fs::connections::{self, ConnectionSet};
 use crate::sys::clone;
 use crate::sys::process::{close_all_but, exit_now};
 
-/// What a name begins with by which a node is looked at: its number follows. It is one in the roots of connections.
+/// Prefix of the names that the revalidation helper looks up in the roots of FUSE connections. The inode ID
+/// follows it.
 pub const LOOK_PREFIX: &str = "look-";
 
-/// A node that is to be looked at, as bytes on a channel between the session and this process, which are the same program.
+/// A request to revalidate an inode. It is sent as raw bytes, since the session and the helper are the same
+/// executable.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Wish {
     node: u64,
-    /// Where the kernel knows it.
+    /// The bit set of FUSE connections on which the kernel has cached the inode.
     connections: u64,
 }
 
-/// The session's side.
+/// The session's client for the revalidation helper.
 #[derive(Debug)]
 pub struct Looker {
     channel: UnixStream,
-    /// The process, as the world knows it, once it has said that it is there.
+    /// The helper's pid in the sandbox, once it has announced itself.
     process: Option<u32>,
 }
 
 impl Looker {
-    /// One that will listen at the other end.
+    /// Creates a client for the helper at the other end of `channel`.
     pub fn new(channel: OwnedFd) -> Self {
         Self {
             channel: channel.into(),
@@ -47,10 +50,10 @@ impl Looker {
         }
     }
 
-    /// The process that looks, as the world knows it. Waits until it is there.
+    /// Returns the helper's pid in the sandbox, waiting for it to start if necessary.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails if the helper is not running.
     pub fn process(&mut self) -> io::Result<u32> {
         if let Some(process) = self.process {
             return Ok(process);
@@ -60,10 +63,10 @@ impl Looker {
         Ok(*self.process.insert(u32::from_ne_bytes(number)))
     }
 
-    /// Has the kernel ask what a node is. Waits until it has heard the answer.
+    /// Makes the kernel look up an inode, and waits until it has processed the reply.
     ///
     /// # Errors
-    /// Nobody looks any more.
+    /// Fails if the helper has exited.
     pub fn look(&mut self, node: u64, connections: ConnectionSet) -> io::Result<()> {
         let wish = Wish {
             node,
@@ -74,13 +77,13 @@ impl Looker {
     }
 }
 
-/// Starts the process, which is the caller's child. Its number.
+/// Forks the revalidation helper as a child of the caller, and returns its pid.
 pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
     let looker = clone::fork_with(0, libc::SIGCHLD, None)?;
     if looker == 0 {
         let kept = roots.iter().map(AsRawFd::as_raw_fd);
         close_all_but(kept.chain([channel.as_raw_fd()]).collect());
-        // For people: it is not needed.
+        // The name is only for diagnostics.
         let _ = rustix::thread::set_name(c"afield-looker");
         let _ = run(&mut channel.into(), roots);
         exit_now(0);
@@ -95,7 +98,7 @@ fn run(channel: &mut UnixStream, roots: &[OwnedFd]) -> io::Result<()> {
         channel.read_exact(wish.as_mut_bytes())?;
         let name = format!("{LOOK_PREFIX}{}", wish.node);
         for root in connections::some(roots, wish.connections.into()) {
-            // What the name leads to is told with it. That is all that is wanted.
+            // Only the lookup matters: its reply carries the attributes.
             let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
             let _ = rustix::fs::statx(root, &*name, flags, StatxFlags::SIZE);
         }

@@ -1,16 +1,18 @@
-//! Files that guests have mapped so that stores change them.
+//! Orders stores to shared writable mappings before a guest's later operations.
 //!
-//! The kernel keeps what is stored into such a mapping, and writes it out when it likes, at `msync`, and when the mapping ends. But what
-//! a guest has stored before it tells somebody, he must see. So while there may be such a mapping, all that was stored goes into the
-//! stream ahead of whatever tells anybody something: init has the kernel write it out (`syncfs`; the session itself must hold no file
-//! of the world's root), and the session passes on the writes that come of it. As long as nobody maps files so, this costs nothing.
+//! The kernel writes dirty mapped pages back at its own discretion, on `msync` and on unmapping. But a
+//! process that a guest communicates with must see the guest's earlier stores. So while such a mapping may
+//! exist, dirty pages are sent home before any externally visible operation: init calls `syncfs` (the session
+//! itself must hold no file in the sandbox's root), and the session forwards the resulting writes. Without
+//! such mappings this costs nothing.
 //!
-//! Forwarded calls wait for that in the notify door. A file request cannot wait in the thread that serves the file door, which the
-//! writes need; it is held until a thread of its own has seen to them. Not held is what nobody learns anything from, and what may
-//! have pages locked, or forbids their writing, until it is answered: writes to, and changes of, files that may be mapped.
+//! Forwarded system calls wait for the flush in the syscall supervisor. A file request cannot wait on the
+//! FUSE server thread, which must serve the writeback, so it is held until a dedicated thread has flushed.
+//! Requests are not held if they have no visible effect, or if they may lock pages or block writeback until
+//! they are answered: writes and other changes to files that may be mapped.
 //!
-//! Home cuts a written page off at the file's end as it is then, so the rest of a page never reaches a file, whatever home has done to its
-//! size.
+//! Home truncates a written page at the file's current end, so the rest of the page never reaches the file,
+//! even if its size has changed at home.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,44 +25,45 @@ use super::{HANDLE, INIT, OWN, Request, SPECIAL, lock};
 use crate::fs::coherent::barrier::forget_pages;
 use crate::session::{self, Shared};
 
-/// Bound of what is served after a flush, while others go on asking.
+/// Maximum number of request batches served after a flush, in case other guests keep issuing requests.
 const SETTLED_ROUNDS_MAX: usize = 256;
 
-/// The state.
+/// Holds back FUSE requests until dirty mapped pages have been sent home.
 #[derive(Debug, Default)]
 pub struct Mapped {
-    /// There may be such a mapping.
+    /// A shared writable mapping of a home file may exist.
     active: AtomicBool,
     held: Mutex<Held>,
-    /// Something is held.
+    /// Signalled when a request is added to `held`.
     more: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Held {
-    /// Whole requests, in their order.
+    /// The complete held requests, in order of arrival.
     requests: Vec<Vec<u8>>,
-    /// Their numbers, and those of requests that are about to be served.
+    /// The IDs of held requests, including those about to be served.
     uniques: HashSet<u64>,
-    /// Somebody sees to them.
+    /// The thread that serves held requests is running.
     is_served: bool,
 }
 
 impl Mapped {
-    /// Whether there may be such a mapping.
+    /// Returns whether a shared writable mapping of a home file may exist.
     pub fn is_active(&self) -> bool {
         self.active.load(Ordering::SeqCst)
     }
 
-    /// Nobody has a file open any more that could be mapped so.
+    /// Records that no open file allows a shared writable mapping any more.
     pub fn end(&self) {
         self.active.store(false, Ordering::SeqCst);
     }
 
-    /// Holds a request that tells somebody something, if there may be something to be written before it. True if it is held.
+    /// Holds back an externally visible request if dirty pages may have to be written first. Returns true if
+    /// it is held.
     pub fn hold(&self, shared: &Shared, request: &Request<'_>) -> bool {
         let mut held = lock(&self.held);
-        // What came while others were held stays behind them.
+        // While any request is held, later ones queue behind it.
         if !self.is_active() && held.uniques.is_empty() || !held.is_served {
             return false;
         }
@@ -87,7 +90,8 @@ impl Mapped {
     }
 }
 
-/// Whether anybody learns of something by this request.
+/// Returns whether a request is visible to other processes, and must therefore wait for dirty mapped pages to
+/// be written.
 fn tells(shared: &Shared, request: &Request<'_>) -> bool {
     let header = &request.header;
     if header.pid == INIT {
@@ -99,7 +103,7 @@ fn tells(shared: &Shared, request: &Request<'_>) -> bool {
                 .record::<WriteRequest>()
                 .is_ok_and(|write| write.write_flags & write_flag::CACHE != 0)
         {
-            // What was stored into a mapping: those who are held wait for it.
+            // This is the writeback that held requests are waiting for.
             return false;
         }
         let of_pages = match request.opcode {
@@ -141,13 +145,14 @@ fn tells(shared: &Shared, request: &Request<'_>) -> bool {
     }
 }
 
-/// A guest is about to map a file, which is open, so that stores change it. `object`: one that it has from a process at home.
+/// Prepares for a guest's shared writable mapping of an open file. `object` is its handle if the guest
+/// received it from a process at home.
 pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
     let mapped = &shared.files.mapped;
     if let Some(handle) = object {
         shared.files.handles.map(handle, pid);
     } else if !shared.files.write_behind.has_mappable() {
-        // It is none of home's.
+        // The file is not in home's tree.
         return;
     }
     let mut held = lock(&mapped.held);
@@ -160,19 +165,20 @@ pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
     }
     mapped.active.store(true, Ordering::SeqCst);
     drop(held);
-    // What they are has to be known before anything is stored.
+    // Have the pages reread, so that they are snapshotted before the first store.
     let new = shared.files.snapshots.begin(nodes(shared));
     forget_pages(shared, new);
 }
 
-/// The files into which guests may have stored.
+/// Returns the inodes that may have dirty mapped pages.
 fn nodes(shared: &Shared) -> Vec<u64> {
     let mut nodes = shared.files.write_behind.mappable_nodes();
     nodes.extend(shared.files.handles.mapped.nodes());
     nodes
 }
 
-/// Has all that was stored so far put into the stream, ahead of what this process tells somebody. Not for the file door's thread.
+/// Sends all dirty mapped pages home before an externally visible operation of process `pid`. Must not be
+/// called on the FUSE server thread.
 pub fn flush(shared: &Arc<Shared>, pid: Option<u32>) {
     write_out(shared);
     shared.files.handles.mapped.await_others(pid);
@@ -183,7 +189,7 @@ fn write_out(shared: &Arc<Shared>) {
     if let Err(error) = shared.session.write_out(connections) {
         return debug!("mapped files are not written out: {error}");
     }
-    // The kernel may have asked for more writes than are served in a row.
+    // The kernel may have queued more writes than one batch serves.
     for _ in 0..SETTLED_ROUNDS_MAX {
         match super::settle_some(shared) {
             Ok(true) => return,
@@ -203,7 +209,7 @@ fn serve(shared: &Arc<Shared>) {
             super::serve_held(shared, bytes);
         }
         let mut held = lock(&mapped.held);
-        // What was held meanwhile is still to come.
+        // Requests held in the meantime remain pending.
         held.uniques = held
             .requests
             .iter()

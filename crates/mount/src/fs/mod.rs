@@ -1,33 +1,35 @@
-//! The file door: the world's root file system, as a switch over drivers.
+//! The FUSE server for the sandbox's root file system.
 //!
-//! A request is for a node, and the node's id says whose it is:
+//! Each request is dispatched to a driver by its inode ID:
 //!
-//! | ids | driver | what its nodes are |
+//! | IDs | driver | inodes |
 //! |---|---|---|
-//! | below [`PROC`] | [`home`] | home's tree; requests are relayed and answered there |
-//! | [`PROC`] | [`proc`] | what in `/proc` depends on who looks |
-//! | [`SPECIAL`] | [`handles`], made by [`dev`] | FIFOs and devices of home's tree, opened by the deputy |
-//! | [`HANDLE`], [`HIDDEN`] | [`handles`] | inherited descriptors' objects, and their directory |
+//! | below [`PROC`] | [`home`] | home's tree; requests are forwarded to home |
+//! | [`PROC`] | [`proc`] | `/proc` entries that depend on the caller |
+//! | [`SPECIAL`] | [`handles`], created by [`dev`] | FIFOs and devices in home's tree, opened by the deputy |
+//! | [`HANDLE`], [`HIDDEN`] | [`handles`] | the objects behind inherited descriptors, and their directory |
 //!
-//! Home has several file systems, and a mount of FUSE is one. So there are several mounts, whose requests are served here as one's
-//! ([`connections`]).
+//! A FUSE mount is a single file system, whereas home has several. There are therefore several mounts, all
+//! served here ([`connections`]).
 //!
-//! Drivers have one trait, so that layers can be put between the switch and them. What the node keeps of home's tree is [`coherent`]'s to
-//! know.
+//! The drivers share one trait, so that layers can be inserted between the dispatcher and a driver.
+//! [`coherent`] manages the node's caches of home's tree.
 //!
-//! **Closed files.** The kernel announces a closed file without waiting for an answer. These requests keep their place in the stream: one
-//! thread reads the FUSE devices, everything read before a guest's end goes home before the end is reported, and home closes files that are
-//! locked or writable in the link's order. So when a guest has ended, its locks are free and the programs it wrote can be executed.
+//! **Closed files.** The kernel sends `RELEASE` asynchronously. These requests keep their order on the link:
+//! one thread reads the FUSE devices, everything read before a guest exits is sent before the exit is
+//! reported, and home closes locked or writable files in link order. So once a guest has exited, its locks
+//! are free and the programs that it wrote can be executed.
 //!
-//! **Working directories.** A deputy's working directory is its guest's. Before the node's kernel changes one, its last question is whether the
-//! directory may be searched; the session marks that request, and home has the deputy change directory before it answers. `getcwd` is answered
-//! on the node while every name on the path is watched, and by the deputy otherwise. `chroot` is made by the deputy first, whose kernel
-//! decides, and then on the node. A job may start in a directory that no path reaches any more: until its program runs, its lookups follow a
-//! path that home found from both ends.
+//! **Working directories.** A deputy has the same working directory as its guest. The kernel's last request
+//! before changing directory is a check for search permission; the session flags that request, and home has
+//! the deputy change directory before it replies. `getcwd` is answered on the node while every path component
+//! is watched, and by the deputy otherwise. `chroot` is executed first by the deputy, whose kernel decides,
+//! and then on the node. A job may start in a directory that is no longer reachable by path: until its
+//! program runs, its lookups follow a path that home has resolved from both ends.
 //!
-//! **Who may be looked at.** While a process executes a program, the kernel closes descriptors, asks the file door about each, and lets nobody
-//! read much of that process's `/proc/PID` until it is answered. So no thread that serves the file door reads `stat`, `maps`, `exe` or `fd/N`
-//! of a process that may be executing (see `deferred`).
+//! **Inspecting processes.** During `execve`, the kernel closes descriptors and waits for the FUSE server on
+//! each, while blocking reads of much of that process's `/proc/PID`. So no thread that serves FUSE requests
+//! may read `stat`, `maps`, `exe` or `fd/N` of a process that may be in `execve` (see `deferred`).
 
 pub mod coherent;
 pub mod connections;
@@ -78,53 +80,53 @@ use connections::{Connections, connection_of};
 use request_buffers::Intake;
 use write_behind::Word;
 
-/// Largest read or write of one request.
+/// Maximum size of a single FUSE read or write.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
 
-/// Node-id bit of home objects.
+/// Inode ID bit that marks home-side objects, such as sockets and inherited files.
 pub const HANDLE: u64 = 1 << 63;
-/// The directory of home objects.
+/// Inode ID of the hidden directory that contains the home-side objects.
 pub const HIDDEN: u64 = 1 << 62;
-/// Node-id bit of special files that are opened at home.
+/// Inode ID bit that marks special files opened at home.
 pub const SPECIAL: u64 = 1 << 61;
-/// Node-id bit of `/proc` entries that depend on who looks.
+/// Inode ID bit that marks `/proc` entries that depend on the caller.
 pub const PROC: u64 = 1 << 60;
-/// All bits that are not home's to use.
+/// The inode ID bits reserved for the session. Home must not use them.
 pub const OWN: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
 
-/// Devices that are the node's own: they hold nothing of home.
+/// Devices that the node provides locally, because they have no state at home.
 pub const OWN_DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
 
-/// A request, checked as far as its header.
+/// A FUSE request whose header has been validated.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// What is asked.
+    /// The requested operation.
     pub opcode: Opcode,
-    /// Of whom, by whom.
+    /// The request header, which identifies the inode and the caller.
     pub header: RequestHeader,
-    /// The whole request, but for [`data`](Self::data).
+    /// The complete request, except for [`data`](Self::data).
     pub bytes: &'a mut [u8],
-    /// What is to be written, where that is in memory that home shares.
+    /// The data of a write, if it is in memory shared with home.
     pub data: Option<Lease>,
 }
 
 impl Request<'_> {
-    /// What follows the header.
+    /// Returns the bytes after the request header.
     pub fn body(&self) -> &[u8] {
         &self.bytes[size_of::<RequestHeader>()..]
     }
 
-    /// The record that the body begins with.
+    /// Parses the start of the request body as a `T`.
     ///
     /// # Errors
-    /// `EINVAL` if the body is shorter.
+    /// `EINVAL` if the body is too short.
     pub fn record<T: FromBytes>(&self) -> Result<T, i32> {
         T::read_from_prefix(self.body())
             .map(|(record, _)| record)
             .map_err(|_| libc::EINVAL)
     }
 
-    /// The whole request, by itself.
+    /// Copies the complete request, including any data in shared memory.
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = self.bytes.to_vec();
         if let Some(data) = &self.data {
@@ -135,46 +137,47 @@ impl Request<'_> {
         bytes
     }
 
-    /// The body as a name.
+    /// Parses the request body as a NUL-terminated name.
     pub fn name(&self) -> Result<&[u8], i32> {
         self.body().strip_suffix(&[0]).ok_or(libc::EINVAL)
     }
 }
 
-/// What a driver has done with a request.
+/// The result of passing a request to a driver.
 #[derive(Debug)]
 pub enum Outcome {
-    /// This whole reply is the answer.
+    /// Send this complete reply to the kernel.
     Reply(Vec<u8>),
-    /// The answer comes later, or never, as the request has it.
+    /// The reply is sent later, or the request needs none.
     Later,
-    /// Home is to be asked this in its place; the answer comes later.
+    /// Send this request to home instead; the original is answered later.
     Instead(Vec<u8>),
-    /// Home is to be told this, and then the reply is the answer.
+    /// Send `request` to home, then answer the kernel with `reply` without waiting.
     Promised {
-        /// To home.
+        /// The request for home.
         request: Vec<u8>,
-        /// To the kernel.
+        /// The reply for the kernel.
         reply: Vec<u8>,
     },
 }
 
-/// Serves the nodes of one region of ids.
+/// Serves the FUSE requests for one range of inode IDs.
 pub trait Driver {
-    /// Serves a request. It must not wait for home, nor touch guest memory.
+    /// Serves a request. Must not wait for home or access guest memory.
     ///
     /// # Errors
-    /// A positive errno, which is the answer.
+    /// Returns the positive errno to reply with.
     fn request(&self, shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>;
 }
 
-/// Room for the largest request.
+/// Buffer size that fits the largest FUSE request.
 pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
 
-/// Most requests served in a row: more than are queued at a time, and few enough for whoever has other work.
+/// Maximum number of requests served in one batch: more than are queued at a time, but few enough for a
+/// caller that has other work.
 const SETTLED_MAX: usize = 4096;
 
-/// What the kernel is asked for in return.
+/// The capabilities that the server requests in its `FUSE_INIT` reply.
 const FLAGS: u64 = init_flag::ASYNC_READ
     | init_flag::POSIX_LOCKS
     | init_flag::ATOMIC_O_TRUNC
@@ -186,7 +189,8 @@ const FLAGS: u64 = init_flag::ASYNC_READ
     | init_flag::READDIRPLUS_AUTO
     | init_flag::ASYNC_DIRECT_IO
     | init_flag::PARALLEL_DIRECTORY_OPERATIONS
-    // Home's kernel drops set-id bits and capabilities of files. With the second the node's does not ask for a file's at each write.
+    // Home's kernel clears set-ID bits and file capabilities. With `V2`, the node's kernel does not query
+    // capabilities on every write.
     | init_flag::HANDLE_KILLPRIV
     | init_flag::HANDLE_KILLPRIV_V2
     | init_flag::MAX_PAGES
@@ -194,36 +198,36 @@ const FLAGS: u64 = init_flag::ASYNC_READ
     | init_flag::INIT_EXTENDED
     | init_flag::DIRECT_IO_ALLOW_MMAP;
 
-/// Init's thread, as the world knows it.
+/// Init's thread ID in the sandbox's pid namespace.
 pub const INIT: u32 = 1;
 
-/// What is to be done with the reply to a request.
+/// The context needed to process the reply to an in-flight request.
 #[derive(Debug)]
 enum Pending {
-    /// Home's reply to a relayed request is more than passed on.
+    /// A request to home's file service whose reply needs post-processing.
     Home(home::Asked),
-    /// The deputy's reply completes a request on a home object.
+    /// A request on a home-side object, which the deputy's reply completes.
     Handle(handles::Asked),
 }
 
-/// Home's reply to a request, as the kernel is to get it.
+/// A reply from home, ready to be written to the kernel.
 #[derive(Debug)]
 pub enum HomeReply {
-    /// All of it.
+    /// A complete reply with inline data.
     Whole(Vec<u8>),
-    /// Its data is in memory that home shares.
+    /// A read reply whose data is in memory shared with home.
     Shared {
-        /// Of the request.
+        /// The FUSE request ID.
         unique: u64,
-        /// Where.
+        /// The shared memory buffer that holds the data.
         data: Lease,
-        /// How many bytes.
+        /// The number of bytes read.
         count: usize,
     },
 }
 
 impl HomeReply {
-    /// A reply as it came, to a read that lent home this place.
+    /// Parses a reply from home. `lease` is the shared memory buffer sent with the read request, if any.
     fn new(near: &local_home::Near, reply: Vec<u8>, lease: Option<Lease>) -> Result<Self, LinkError> {
         let malformed = || WireError::Malformed("file reply");
         let (header, body) = ReplyHeader::read_from_prefix(&reply).map_err(|_| malformed())?;
@@ -244,40 +248,41 @@ impl HomeReply {
     }
 }
 
-/// The file door's state.
+/// The state of the FUSE server.
 #[derive(Debug)]
 pub struct Files {
-    /// The world's FUSE connections.
+    /// The sandbox's FUSE connections.
     pub connections: Connections,
-    /// Held from the reading of a request until it has been served, so that what the kernel had asked before goes home before.
+    /// The request buffer. Locked from reading a request until it has been served, so that requests reach
+    /// home in the kernel's order.
     reading: Mutex<Intake>,
-    /// Requests that are more than relayed, by FUSE's number.
+    /// In-flight requests whose replies need processing, by FUSE request ID.
     pending: Mutex<HashMap<u64, Pending>>,
-    /// Driver of home's tree.
+    /// The driver for home's file tree.
     pub home: home::Home,
-    /// Where the world's mounts are in it.
+    /// The sandbox's mount points in home's tree.
     pub places: places::Places,
     /// Writes to home's tree that home has not confirmed.
     pub write_behind: write_behind::WriteBehind,
-    /// Those of them that can be part of another.
+    /// Coalesces small consecutive write-behind requests.
     joined: write_coalescing::Joined,
-    /// Files that stores of guests change.
+    /// Orders requests after stores to shared writable mappings.
     pub mapped: mapped::Mapped,
-    /// What their pages were before.
+    /// Copies of mapped pages from before guests modified them.
     pub snapshots: page_snapshots::PageSnapshots,
-    /// What is at hand of its files' contents, if the node keeps any.
+    /// The cache of file contents, if enabled on this node.
     pub contents: Option<contents::Contents>,
-    /// What a home on this machine has handed over.
+    /// The descriptors handed over by a home on the same machine.
     pub near: local_home::Near,
-    /// Driver of home objects.
+    /// The driver for home-side objects, such as sockets and inherited files.
     pub handles: handles::Handles,
     /// Special files that are opened at home.
     pub special: dev::Special,
-    /// What some requests need to know of other processes.
+    /// The results of inspecting processes for deferred requests.
     pub aside: deferred::Aside,
-    /// Driver of what in `/proc` depends on who looks.
+    /// The driver for `/proc` entries that depend on the caller.
     pub proc: proc::Proc,
-    /// What the node keeps of home's tree.
+    /// The node's caches of home's tree, and their coherence state.
     pub coherent: coherent::Coherent,
 }
 
@@ -286,8 +291,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Files {
-    /// A door for the FUSE connections of a world; `owner` is the home user, `store` has what is kept of home's files, `leases` are of
-    /// memory that home shares.
+    /// Creates the server for a sandbox's FUSE connections. `owner` is the home user, `store` is the disk
+    /// cache, and `leases` allocates memory shared with home.
     pub fn new(
         connections: Connections,
         ids: owners::Ids,
@@ -325,7 +330,7 @@ impl Files {
         }
     }
 
-    /// Gives a whole reply to the kernel.
+    /// Writes a complete reply to the kernel.
     pub fn reply(&self, reply: &[u8]) {
         match self.connections.reply(reply) {
             Ok(()) => {}
@@ -333,7 +338,7 @@ impl Files {
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::NODEV) => {}
             Err(error) => {
                 warn!("reply of {} bytes to FUSE: {error}", reply.len());
-                // Something else was wrong with it: the caller must not wait for ever.
+                // The kernel rejected the reply. Send an error so that the caller does not hang.
                 if let Ok((header, _)) = ReplyHeader::read_from_prefix(reply)
                     && header.error == 0
                     && header.unique != 0
@@ -344,7 +349,7 @@ impl Files {
         }
     }
 
-    /// Gives the kernel home's reply, which may have its data in shared memory.
+    /// Writes home's reply, whose data may be in shared memory, to the kernel.
     pub fn pass_on(&self, reply: &HomeReply) {
         match reply {
             HomeReply::Whole(reply) => self.reply(reply),
@@ -352,7 +357,7 @@ impl Files {
         }
     }
 
-    /// Gives the kernel a successful reply with data that is in shared memory.
+    /// Writes a successful reply whose data is in shared memory to the kernel.
     fn reply_with(&self, unique: u64, data: Data<'_>) {
         let header = ReplyHeader {
             length: (size_of::<ReplyHeader>() + data.length()) as u32,
@@ -369,7 +374,7 @@ impl Files {
         }
     }
 
-    /// The home object behind a node.
+    /// Returns the handle of the home-side object behind an inode.
     pub fn object_of(&self, node: u64) -> Option<u64> {
         if node & HANDLE != 0 {
             Some(node & !HANDLE)
@@ -378,7 +383,7 @@ impl Files {
         }
     }
 
-    /// Nobody can have this file mapped any more.
+    /// Drops the mapping state of a file that can no longer be mapped.
     fn unmapped(&self, node: u64) {
         self.handles.mapped.end(node);
         if !self.mapped.is_active() {
@@ -390,7 +395,7 @@ impl Files {
         }
     }
 
-    /// The file whose pages home's answer to a request is about, if it is about nothing else.
+    /// Returns the inode if a pending request only reads or writes back its mapped pages.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
         match lock(&self.pending).get(&unique) {
             Some(Pending::Handle(asked)) => asked.pages_of(),
@@ -402,7 +407,7 @@ impl Files {
         lock(&self.pending).insert(unique, pending);
     }
 
-    /// Whether a request has not been answered.
+    /// Returns whether a request is still in the table of pending requests.
     pub fn awaits(&self, unique: u64) -> bool {
         lock(&self.pending).contains_key(&unique)
     }
@@ -411,13 +416,13 @@ impl Files {
         lock(&self.pending).remove(&unique)
     }
 
-    /// Home tells that an object has become ready.
+    /// Applies a readiness notification from home and wakes the object's pollers.
     pub fn ready(&self, pid: u32, handle: u64, look: handles::Look) {
         self.handles.tell(handle, pid, look);
         self.wake(handle);
     }
 
-    /// Those who poll a home object ask again.
+    /// Wakes the pollers of a home-side object.
     pub fn wake(&self, handle: u64) {
         for kernel_handle in self.handles.take_watchers(handle) {
             for _ in 0..self.handles.poller_count(handle) {
@@ -426,7 +431,7 @@ impl Files {
         }
     }
 
-    /// A process is being killed: what it waits for will not be needed.
+    /// Fails the pending object requests of a process that is being killed with `EINTR`.
     pub fn end_requests_of(&self, pid: u32) {
         let ended: Vec<u64> = {
             let mut pending = lock(&self.pending);
@@ -446,8 +451,9 @@ impl Files {
         }
     }
 
-    /// Home has answered a relayed request. While the gate is closed (`passing`), whoever gets the reply must not go on. What the kernel is to be told
-    /// before anything else is delivered is returned.
+    /// Handles home's reply to a forwarded request. If the reply overtakes an invalidation (`passing`), its
+    /// caller is stopped before it returns to user mode. Returns the invalidations to apply before anything
+    /// else is delivered.
     pub fn home_replied(
         &self,
         shared: &Arc<Shared>,
@@ -518,27 +524,27 @@ impl Files {
         Ok(notices)
     }
 
-    /// Nothing comes from home any more: whoever waits for it gets an error, so that the kernel lets go of what those hold for whom the
-    /// session's threads wait.
+    /// Fails all unanswered requests with `EIO` after the link has ended. This releases kernel locks on which
+    /// the session's threads may be blocked.
     pub fn give_up(&self) {
         for unique in self.coherent.take_unanswered() {
             self.reply(&error_reply(unique, libc::EIO));
         }
     }
 
-    /// The deputy has answered a request on a home object.
+    /// Handles a deputy's reply to a request on a home-side object.
     pub fn handle_replied(&self, shared: &Arc<Shared>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         let lease = shared.take_lease(unique | FILE_ID);
         match self.take(unique) {
             Some(Pending::Handle(asked)) => handles::replied(shared, unique, asked, payload, lease),
-            // Its process was killed in between.
+            // The calling process has been killed in the meantime.
             _ => Ok(()),
         }
     }
 }
 
-/// A reply that is nothing but an error (a positive errno; 0 for success without data).
+/// Builds a header-only FUSE reply from a positive errno, or 0 for success.
 pub fn error_reply(unique: u64, errno: i32) -> Vec<u8> {
     ReplyHeader {
         length: size_of::<ReplyHeader>() as u32,
@@ -549,7 +555,7 @@ pub fn error_reply(unique: u64, errno: i32) -> Vec<u8> {
     .to_vec()
 }
 
-/// A successful reply from its parts.
+/// Builds a successful FUSE reply by concatenating `parts`.
 pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut reply = Vec::with_capacity(size_of::<ReplyHeader>() + length);
@@ -565,7 +571,7 @@ pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
     reply
 }
 
-/// Serves requests until the mount is gone.
+/// Serves FUSE requests until the file system is unmounted.
 pub fn serve(shared: &Arc<Shared>) {
     loop {
         if let Err(error) = shared.files.connections.wait() {
@@ -577,18 +583,18 @@ pub fn serve(shared: &Arc<Shared>) {
     }
 }
 
-/// Serves what the kernel has asked so far.
+/// Serves the requests that the kernel has queued so far.
 ///
-/// It tells of a closed file without waiting for an answer. Whoever is about to tell home of something that the guest did
-/// after closing one (its end, above all) calls this first, so that home learns of both in their order.
+/// The kernel reports closed files asynchronously. Call this before notifying home of anything that a guest
+/// did after a close, especially its exit, so that home sees both in order.
 ///
 /// # Errors
-/// The device's, when the mount is gone.
+/// Returns the FUSE device's error if the file system has been unmounted.
 pub fn settle(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
     settle_some(shared).map(drop)
 }
 
-/// As [`settle`]; true if there was no more.
+/// Like [`settle`], but returns true if no requests remain.
 fn settle_some(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
     let mut intake = lock(&shared.files.reading);
     let serve = |request: &mut [u8], data| serve_bytes(shared, request, data);
@@ -619,7 +625,7 @@ fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8], data: Option<Lease>) {
     }
 }
 
-/// Serves a request that was held.
+/// Serves a request that was held back. The caller must hold the `reading` lock.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     if let Some(header) = header_of(bytes)
         && let Some(opcode) = Opcode::from_wire(header.opcode)
@@ -636,7 +642,7 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     }
 }
 
-/// Serves a request once more, in its turn.
+/// Retries a deferred request, serialised with all other requests.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     let _reading = lock(&shared.files.reading);
     serve_held(shared, bytes);
@@ -660,13 +666,14 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
             Ok(Outcome::Later)
         }
         Opcode::Destroy => Ok(Outcome::Later),
-        // Concerns the nodes of several drivers, but only home counts.
+        // These may cover inodes of several drivers, but only home keeps lookup counts.
         Opcode::Forget | Opcode::BatchForget => {
             home::forget(shared, &request);
             Ok(Outcome::Later)
         }
         _ if files.coherent.looks.wants(&request) => files.coherent.looked_at(&request),
-        // The root of another connection is nobody's directory: init mounts what is found in it.
+        // The roots of additional connections are synthetic directories, in which init looks up what to
+        // mount.
         _ if files.places.wants(&request) => places::request(shared, request),
         Opcode::Lookup
             if request.header.node == ROOT_NODE && request.name()? == HIDDEN_DIRECTORY.as_bytes() =>
@@ -674,7 +681,7 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
             Ok(Outcome::Reply(handles::hidden_entry(request.header.unique)))
         }
         Opcode::Lookup if files.proc.wants(shared, &request) => files.proc.request(shared, request),
-        // Only home's tree has both at hand. The kernel then copies itself.
+        // Home can copy only between files in its tree. On `EXDEV` the kernel does the copy itself.
         Opcode::CopyRange | Opcode::CopyRange64 if copies_own(&request)? => Err(libc::EXDEV),
         _ => files.driver(request.header.node).request(shared, request),
     }
@@ -692,7 +699,8 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
         return Err(libc::EPROTO);
     }
     let offered = u64::from(asked.flags) | u64::from(asked.flags2) << 32;
-    // Where a link leads never changes, but in `/proc` and its kin: they have no part in this connection.
+    // Link targets are immutable except in `/proc` and similar file systems, so cache them only if those are
+    // on other connections.
     let has_fixed_links =
         connection_of(request.header.unique) == 0 && files.places.are_apart(files.connections.count());
     let links = if has_fixed_links {
@@ -711,7 +719,7 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
         max_readahead: asked.max_readahead,
         flags: flags as u32,
         flags2: (flags >> 32) as u32,
-        // Closing a file is a background request, which must not be overtaken by what comes after it.
+        // `RELEASE` is a background request. It must not be throttled, or later requests would overtake it.
         max_background: u16::MAX,
         congestion_threshold: u16::MAX,
         max_write: TRANSFER_BYTES_MAX as u32,
@@ -725,7 +733,7 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
     )))
 }
 
-/// A caller has a signal while it waits: what can wait long is interrupted at home.
+/// Handles `FUSE_INTERRUPT` by cancelling the request at home, if it is one that may block.
 fn interrupt(shared: &Arc<Shared>, request: &Request<'_>) {
     let Ok(InterruptRequest { unique }) = request.record() else {
         return;

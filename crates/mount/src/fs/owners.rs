@@ -1,8 +1,9 @@
-//! Owners of files in a world that does not know all of home's users and groups.
+//! Translates file owners for a sandbox that does not map all of home's users and groups.
 //!
-//! The node's kernel refuses to write to files whose owner it cannot name, long before it would ask home. So where the world maps one user
-//! and one group, every file is shown as the home user's own, and the true owners are kept here, by inode number, for the correction of
-//! what `stat` says. Where it maps many, those that it does not are shown as nobody.
+//! The node's kernel refuses writes to files with an unmapped owner without asking home. So if the sandbox
+//! maps only one user and group, every file is presented as the home user's, and the real owners are stored
+//! here by inode number to correct `stat` results. If the sandbox maps a range, owners outside it are
+//! presented as `nobody`.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -14,36 +15,38 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::lock;
 
-/// Which ids of home exist on the node.
+/// The user and group IDs of home that are mapped in the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ids {
-    /// A whole range is mapped: owners show as they are.
+    /// The whole range is mapped, so owners need no translation.
     Range,
-    /// The home user's own and all below this are mapped; others show as nobody.
+    /// The home user's IDs and all IDs below this value are mapped; others appear as `nobody`.
     Below(u32),
-    /// Only the home user's own: other owners read as the overflow id and have to be corrected.
+    /// Only the home user's IDs are mapped. Other owners would appear as the overflow ID and must be
+    /// corrected.
     Single,
 }
 
-/// The user and the group that are nobody.
+/// The uid and gid of `nobody`.
 const NOBODY: u32 = 65534;
 
-/// A user and a group.
+/// A uid and a gid.
 pub type Owner = (u32, u32);
 
-/// The owners.
+/// Replaces file owners that are not mapped in the sandbox.
 #[derive(Debug)]
 pub struct Owners {
-    /// The home user, whom the world knows.
+    /// The home user's uid and gid, which are always mapped in the sandbox.
     shown: Owner,
-    /// It knows these as well: all below. What is shown is not corrected then.
+    /// If set, all IDs below this value are mapped too, and `stat` results are not corrected.
     below: Option<u32>,
-    /// True owners, of files that are shown as another's.
+    /// The real owners of files whose owner was replaced, by inode number.
     truth: Mutex<HashMap<u64, Owner>>,
 }
 
 impl Owners {
-    /// No files yet. The world knows the home user, and all ids below `below` if that is given.
+    /// Creates the translation for a sandbox that maps the home user (`shown`) and, if given, all IDs below
+    /// `below`.
     pub fn new(shown: Owner, below: Option<u32>) -> Self {
         Self {
             shown,
@@ -52,12 +55,12 @@ impl Owners {
         }
     }
 
-    /// The true owner of a file that is shown with this inode number.
+    /// Returns the real owner of the file with this inode number, if its owner was replaced.
     pub fn of(&self, inode: u64) -> Option<Owner> {
         lock(&self.truth).get(&inode).copied()
     }
 
-    /// Whether the world knows these ids; -1 stands for no change.
+    /// Returns whether both IDs are mapped in the sandbox. -1 (no change) is always accepted.
     pub fn are_known(&self, (uid, gid): Owner) -> bool {
         let is_known =
             |id: u32, own: u32| id == u32::MAX || id == own || self.below.is_some_and(|below| id < below);
@@ -82,12 +85,12 @@ impl Owners {
         self.shown
     }
 
-    /// Hides the owners that attributes show.
+    /// Replaces an unmapped owner or group in `attributes`.
     pub fn hide_in(&self, attributes: &mut Attributes) {
         (attributes.uid, attributes.gid) = self.hide(attributes.inode, (attributes.uid, attributes.gid));
     }
 
-    /// True for requests whose replies show owners.
+    /// Returns whether replies to this opcode contain file owners.
     pub fn concern(opcode: Opcode) -> bool {
         matches!(
             opcode,
@@ -105,7 +108,7 @@ impl Owners {
         )
     }
 
-    /// Hides the owners that a reply's body shows. A body that is too short is left for the kernel to refuse.
+    /// Replaces unmapped owners in a reply's body. A truncated body is left for the kernel to reject.
     pub fn hide_in_reply(&self, opcode: Opcode, body: &mut [u8]) {
         match opcode {
             Opcode::GetAttributes | Opcode::SetAttributes => {
@@ -122,7 +125,7 @@ impl Owners {
             Opcode::ReadDirectoryPlus => {
                 let mut rest = body;
                 while let Ok((mut record, _)) = DirectoryEntryPlus::read_from_prefix(rest) {
-                    // Without a node the attributes mean nothing.
+                    // An entry with inode ID zero has no valid attributes.
                     if record.entry.node != 0 {
                         self.hide_in(&mut record.entry.attributes);
                         rest[..size_of::<DirectoryEntryPlus>()].copy_from_slice(record.as_bytes());

@@ -1,11 +1,11 @@
-//! What pages of mapped files were before guests stored into them.
+//! Snapshots the pages of mapped files so that only modified bytes are written back.
 //!
-//! The kernel writes out whole pages. But others at home may have stored elsewhere into the same ones meanwhile, as databases do that
-//! share an index by a mapping: what they have written must stay. So of files that may be mapped for stores the session remembers what
-//! the kernel has of each page, and when that is written out, home gets what is not the same any more. (Distributed shared memory
-//! calls these snapshots and diffs.)
+//! The kernel writes back whole pages. But processes at home may have modified other parts of the same pages,
+//! as databases with a shared mapped index do, and those changes must survive. So for files that may have
+//! shared writable mappings, the session keeps a copy of each page that the kernel caches, and sends home
+//! only the differences on writeback. (Distributed shared memory systems use the same technique.)
 //!
-//! Where there are too many pages to remember, whole ones are written.
+//! Pages beyond the snapshot limit are written back whole.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,23 +17,24 @@ use super::{Request, lock};
 
 const PAGE_BYTES: usize = 4096;
 
-/// Most pages that are remembered: 64 MiB.
+/// Maximum number of page snapshots (64 MiB).
 const PAGES_MAX: usize = 16 << 10;
 
-/// Most parts of a page that are written one by one. With more of them, what lies between them is taken along where it is short.
+/// Maximum number of separately written ranges per page. Beyond this, ranges with short gaps between them are
+/// merged.
 const PARTS_MAX: usize = 64;
 
-/// A read by which the kernel fills pages.
+/// A read that fills the kernel's page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Filling {
-    /// The file.
+    /// The inode being read.
     pub node: u64,
     offset: u64,
     size: usize,
 }
 
 impl Filling {
-    /// A read of these bytes of a file.
+    /// Describes a read of `size` bytes at `offset` in inode `node`.
     pub fn new(node: u64, offset: u64, size: usize) -> Self {
         Self { node, offset, size }
     }
@@ -43,19 +44,20 @@ type Page = Box<[u8; PAGE_BYTES]>;
 
 #[derive(Debug, Default)]
 struct State {
-    /// Pages by their numbers, of each file that is looked after.
+    /// The snapshots of each tracked file, by inode and page index.
     files: HashMap<u64, HashMap<u64, Page>>,
     count: usize,
 }
 
-/// The pages.
+/// Copies of mapped pages from before guests modified them.
 #[derive(Debug, Default)]
 pub struct PageSnapshots {
     state: Mutex<State>,
 }
 
 impl PageSnapshots {
-    /// These files may be mapped from now on. Which of them were not looked after: what the kernel has of them it has to read anew.
+    /// Starts tracking files that may be mapped. Returns the newly tracked ones, whose pages the kernel must
+    /// read again.
     pub fn begin(&self, nodes: Vec<u64>) -> Vec<u64> {
         let mut state = lock(&self.state);
         let is_new = |node: &u64| !state.files.contains_key(node);
@@ -64,7 +66,7 @@ impl PageSnapshots {
         new
     }
 
-    /// Nobody can have this file mapped any more.
+    /// Drops the snapshots of a file that can no longer be mapped.
     pub fn end(&self, node: u64) {
         let mut state = lock(&self.state);
         if let Some(pages) = state.files.remove(&node) {
@@ -72,12 +74,12 @@ impl PageSnapshots {
         }
     }
 
-    /// Whether a file is looked after.
+    /// Returns whether a file's pages are being snapshotted.
     pub fn has(&self, node: u64) -> bool {
         lock(&self.state).files.contains_key(&node)
     }
 
-    /// Whether a request is one by which the kernel fills pages of such a file.
+    /// Describes a request if it is a read that fills the page cache of a tracked file.
     pub fn filling(&self, request: &Request<'_>) -> Option<Filling> {
         if request.opcode != Opcode::Read || !self.has(request.header.node) {
             return None;
@@ -88,11 +90,11 @@ impl PageSnapshots {
             read_flags,
             ..
         } = request.record().ok()?;
-        // Who reads past the kernel's cache says who he is.
+        // Reads that bypass the page cache carry a lock owner.
         (read_flags & READ_LOCK_OWNER == 0).then(|| Filling::new(request.header.node, offset, size as usize))
     }
 
-    /// The kernel gets this for its pages. Behind a file's end they have zeros.
+    /// Snapshots the data with which the kernel fills its pages. Bytes beyond the end of the file are zero.
     pub fn filled(&self, Filling { node, offset, size }: Filling, data: &[u8]) {
         let state = &mut *lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {
@@ -113,7 +115,7 @@ impl PageSnapshots {
         }
     }
 
-    /// A guest writes this: the kernel has it in its pages, too, and home gets all of it.
+    /// Applies an ordinary write to the snapshots, since it reaches both the kernel's pages and home in full.
     pub fn written(&self, node: u64, offset: u64, data: &[u8]) {
         let mut state = lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {
@@ -126,7 +128,7 @@ impl PageSnapshots {
         }
     }
 
-    /// The kernel writes this out of its pages: which parts of it guests have stored.
+    /// Returns the ranges of writeback `data` that guests have modified, and updates the snapshots.
     pub fn stored(&self, node: u64, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
         let mut state = lock(&self.state);
         let mut pages = state.files.get_mut(&node);
@@ -153,7 +155,7 @@ impl PageSnapshots {
     }
 }
 
-/// Data by pages: a page's number, where in it something is, and that.
+/// Splits data at page boundaries, yielding the page index, the offset in the page and the bytes.
 fn parts(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> {
     let mut at = offset;
     let mut rest = data;
@@ -166,7 +168,8 @@ fn parts(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> 
     })
 }
 
-/// Where two pieces of the same length differ; equal bytes count if there would be too many places otherwise.
+/// Returns the ranges in which two slices of equal length differ. Nearby ranges are merged if there would be
+/// too many.
 fn differences(before: &[u8], after: &[u8]) -> Vec<Range<usize>> {
     let mut places: Vec<Range<usize>> = Vec::new();
     let changed = before.iter().zip(after).enumerate();
@@ -212,7 +215,7 @@ mod tests {
         let snapshots = PageSnapshots::default();
         assert_eq!(snapshots.begin(vec![7, 8]), [7, 8]);
         assert_eq!(snapshots.begin(vec![7, 9]), [9]);
-        // Two pages, of which the file has one and a half.
+        // Two pages, with the file ending halfway through the second.
         let mut file = vec![b'a'; 6000];
         snapshots.filled(filling(4096, 8192), &file);
         file.resize(8192, 0);
@@ -223,11 +226,11 @@ mod tests {
             [(4000, 4200), (7000, 7001)]
         );
         assert!(snapshots.stored(7, 4096, &file).is_empty());
-        // What was written home has.
+        // Home already has the data of an ordinary write.
         snapshots.written(7, 8190, b"written");
         file[4094..4101].copy_from_slice(b"written");
         assert!(snapshots.stored(7, 4096, &file).is_empty());
-        // What is not remembered is written as a whole, with what is beside it.
+        // A page without a snapshot is written whole, merged with the adjacent range.
         file[8191] = b'd';
         let more = [&file[..], &[0; 100]].concat();
         assert_eq!(ends(snapshots.stored(7, 4096, &more)), [(8191, 8292)]);

@@ -1,4 +1,4 @@
-//! Where paths of guests lead, as far as that is certain without asking: by names that home says the changes of, none of them a link.
+//! Resolves guests' paths without contacting home, using only cached directory entries and no symbolic links.
 
 use std::ffi::CString;
 
@@ -7,32 +7,32 @@ use afield_abi::fuse::ROOT_NODE;
 use crate::session::Shared;
 use crate::sys::inodes;
 
-/// A path, and where it begins if it does not say: a descriptor, or [`libc::AT_FDCWD`].
+/// A path, with the base directory used if it is relative: a descriptor or [`libc::AT_FDCWD`].
 #[derive(Debug)]
 pub struct Way {
     from: i32,
-    /// Ends with a name.
+    /// The path, without trailing slashes.
     bytes: Vec<u8>,
 }
 
 impl Way {
-    /// `None` if there is no name in it.
+    /// Creates a path, stripping trailing slashes. Returns `None` if it has no components.
     pub fn new(from: i32, mut bytes: Vec<u8>) -> Option<Self> {
         let end = bytes.iter().rposition(|byte| *byte != b'/')?;
         bytes.truncate(end + 1);
         Some(Self { from, bytes })
     }
 
-    /// What is before the last name, with its slash, and that name.
+    /// Splits the path into the directory part, including its trailing slash, and the last component.
     pub fn split(&self) -> (&[u8], &[u8]) {
         let slash = self.bytes.iter().rposition(|byte| *byte == b'/');
         self.bytes.split_at(slash.map_or(0, |slash| slash + 1))
     }
 
-    /// The directory that has the last name, if the way there is known.
+    /// Returns the inode of the last component's parent directory, if cached entries resolve it.
     pub fn directory(&self, shared: &Shared, tid: i32) -> Option<u64> {
         let (way, _) = self.split();
-        // Of who has another root only home knows what is in it.
+        // Only home can resolve paths for a process with a different root directory.
         let root = node_of(shared, tid, "root").filter(|root| *root == ROOT_NODE)?;
         let from = match (way.first(), self.from) {
             (Some(b'/'), _) => root,
@@ -43,7 +43,7 @@ impl Way {
     }
 }
 
-/// Home's node of what something of a thread's refers to.
+/// Returns the home inode that the link `/proc/{tid}/{what}` refers to.
 pub fn node_of(shared: &Shared, tid: i32, what: &str) -> Option<u64> {
     let link = CString::new(format!("/proc/{tid}/{what}")).ok()?;
     let (mount, node) = inodes::fuse_node(&link)?;

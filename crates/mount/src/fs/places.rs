@@ -1,8 +1,8 @@
-//! How init finds what it mounts, when home has more than one file system.
+//! Lets init find the directories to mount when home has more than one file system.
 //!
-//! The roots of all connections but the first are directories that only init sees; the first has the hidden directory. Init looks a
-//! place up in the tree as it is so far, and then the number of the node that it has found in such a root: that is the same name of
-//! home's once more, by another connection.
+//! The root of each FUSE connection but the first is a directory visible only to init; on the first, the
+//! hidden directory has this role. Init resolves a mount point in the tree built so far, and then looks up
+//! the resulting inode ID in such a root. This yields the same home directory entry on another connection.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -20,50 +20,50 @@ use super::connections::connection_of;
 use super::{HIDDEN, INIT, Outcome, Request, data_reply, lock};
 use crate::session::Shared;
 
-/// What the node's kernel calls home's file systems.
+/// The IDs that the node's kernel has assigned to the mounts of home's file systems.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Made {
-    /// Numbers of all mounts of them.
+    /// The mount IDs of all mounts of home's file systems.
     pub mounts: Vec<u64>,
-    /// Device numbers (`st_dev`) of the connections.
+    /// Device numbers (`st_dev`) of the FUSE connections.
     pub devices: Vec<u64>,
 }
 
-/// The process besides init that looks for places, where that may take for ever.
+/// The sandbox pid of init's helper, which resolves mount points where that may block indefinitely.
 pub const MAKER: u32 = 2;
 
-/// What a name that is a node's number begins with.
+/// Prefix of the names by which init looks up a mount point. The inode ID follows it.
 pub const PLACE_PREFIX: &str = "place-";
 
-/// Most names that are remembered: no world has more mounts with ways as long as that.
+/// Maximum number of recorded directory entries; more than the paths to any sandbox's mount points need.
 const PLACES_MAX: usize = 1 << 16;
 
-/// A directory's node and a name in it.
+/// A directory's inode ID and a name in that directory.
 type Entry = (u64, Box<[u8]>);
 
-/// What init has found.
+/// The mount points that init has resolved, and the resulting mounts.
 #[derive(Debug, Default)]
 pub struct Places {
-    /// By node.
+    /// The directory entries that init has looked up, by inode.
     found: Mutex<HashMap<u64, Entry>>,
     /// Home's mounts, the root's last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<Made>,
-    /// It is what it should be.
+    /// No mount setup is in progress, so `made` is current.
     is_made: AtomicBool,
-    /// It has been that before.
+    /// Mount setup has completed at least once.
     was_made: AtomicBool,
 }
 
 impl Places {
-    /// There are mounts to be made.
+    /// Starts mount setup for the given mount points.
     pub fn begin(&self, points: &[MountPoint]) {
         self.is_made.store(false, Ordering::Relaxed);
         lock(&self.found).clear();
         *lock(&self.points) = points.to_vec();
     }
 
-    /// They have been made, if it is known how.
+    /// Finishes mount setup and records the resulting IDs. `made` is `None` if setup failed.
     pub fn end(&self, made: Option<Made>) {
         if let Some(made) = made {
             *lock(&self.made) = made;
@@ -72,19 +72,20 @@ impl Places {
         self.was_made.store(true, Ordering::Relaxed);
     }
 
-    /// Whether each of home's file systems has one of so many connections to itself, as far as home has said.
+    /// Returns whether there are enough `connections` for each file system reported by home to have its own.
     pub fn are_apart(&self, connections: usize) -> bool {
         lock(&self.points)
             .iter()
             .all(|point| (point.file_system as usize) < connections)
     }
 
-    /// True until the first mounts are made. Nobody is in the world yet but who makes them.
+    /// Returns true until the initial mounts are complete. Until then the sandbox contains only setup
+    /// processes.
     pub fn is_building(&self) -> bool {
         !self.was_made.load(Ordering::Relaxed)
     }
 
-    /// True for a mount of one of home's file systems.
+    /// Returns whether a mount ID belongs to one of home's file systems.
     pub fn is_mount(&self, number: u64) -> bool {
         lock(&self.made).mounts.contains(&number)
     }
@@ -128,12 +129,13 @@ impl Places {
         around.max_by_key(|point| point.path.len()).map(|point| point.id)
     }
 
-    /// True for a process, by its number in the world, that makes the world's mounts.
+    /// Returns whether the process with sandbox pid `inner` sets up the sandbox's mounts.
     pub fn is_maker(&self, inner: u32) -> bool {
         inner == INIT || inner == MAKER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// True if a request is for a place, or on such a root.
+    /// Returns whether a request looks up a mount point by inode ID, or addresses the root of an additional
+    /// connection.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_NODE => connection_of(request.header.unique) != 0,
@@ -146,7 +148,7 @@ impl Places {
         }
     }
 
-    /// Init has found a node under this name.
+    /// Records the directory entry under which init has found an inode.
     pub fn note(&self, directory: u64, name: &[u8], node: u64) {
         let mut found = lock(&self.found);
         if found.len() < PLACES_MAX {
@@ -154,13 +156,14 @@ impl Places {
         }
     }
 
-    /// Where init has found a node, if the kernel had to ask for it.
+    /// Returns the directory entry under which init found an inode, unless the kernel served that lookup from
+    /// its cache.
     fn find(&self, node: u64) -> Option<Entry> {
         lock(&self.found).get(&node).cloned()
     }
 }
 
-/// A lookup of the place that the request names by its node's number.
+/// Rewrites a lookup by inode ID into a lookup of that inode's real directory entry.
 fn again(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
     let node: u64 = std::str::from_utf8(request.name()?)
         .ok()
@@ -177,10 +180,10 @@ fn again(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
     Ok([header.as_bytes(), &name, &[0]].concat())
 }
 
-/// Serves a request on such a root.
+/// Serves a request on a directory in which init looks up mount points by inode ID.
 ///
 /// # Errors
-/// `EACCES` for all but init.
+/// `EACCES` unless the caller is init or its mount helper.
 pub fn request(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
     if !shared.files.places.is_maker(header.pid) {
@@ -212,7 +215,7 @@ pub fn request(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i3
             Ok(Outcome::Reply(data_reply(header.unique, &[reply.as_bytes()])))
         }
         Opcode::Access => Ok(Outcome::Reply(super::error_reply(header.unique, 0))),
-        // What was stored into mapped files is written out by a file of the mount.
+        // Init needs an open file on the mount in order to flush dirty mapped pages.
         Opcode::OpenDirectory => Ok(Outcome::Reply(data_reply(
             header.unique,
             &[OpenReply::default().as_bytes()],

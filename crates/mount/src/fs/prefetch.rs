@@ -1,9 +1,10 @@
-//! What home answers before it is asked: taken in when it comes, and used when the kernel asks.
+//! Receives prefetched replies from home and uses them to answer the kernel's requests.
 //!
-//! At most 16 Ki answers and 16 MiB are kept, for half a minute. They go through the same code as home's replies, and in the link's order. What
-//! had to wait while the kernel was told of changes is given back: replies overtake it then, and a guest may have made since what it says does
-//! not exist. Where a guest writes without waiting for home, no prefetched answer about that file is believed for as long as the kernel knows
-//! the file.
+//! At most 16 Ki replies and 16 MiB are cached, for 30 seconds. They pass through the same code as ordinary
+//! replies, in link order. Prefetched replies that were queued during an invalidation are discarded: ordinary
+//! replies have overtaken them, so a guest may have created a name that they report as missing. Once a guest
+//! writes to a file without waiting for home, prefetched replies about it are rejected until the kernel
+//! forgets the inode.
 
 use std::sync::Arc;
 
@@ -25,17 +26,18 @@ use super::contents::Flight;
 use super::{OWN, Outcome, Request, data_reply, dev, error_reply, home};
 use crate::session::Shared;
 
-/// Longest target of a link that Linux has.
+/// Maximum length of a symbolic link's target on Linux.
 const LINK_BYTES_MAX: usize = 4096;
 
-/// Pieces of a file that will be read, as it seems, by an open file of home's: its node and number.
+/// File data to prefetch: the inode, home's file handle and the pieces.
 type Wanted = (u64, u64, Vec<Flight>);
 
-/// Takes answers in, in the link's order. If they had to wait (`late`) they are given back: replies have passed them, and guests may have made since what
-/// they say there is not.
+/// Caches a frame of prefetched replies. Must be called in link order. If the frame was queued (`late`), its
+/// replies are released instead: other replies have overtaken them, so guests may have created names that
+/// they report as missing.
 ///
 /// # Errors
-/// They are none that a home gives.
+/// Fails if the payload is malformed.
 pub fn take_in(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), LinkError> {
     let mut back = Vec::new();
     let mut wanted: Vec<Wanted> = Vec::new();
@@ -79,7 +81,7 @@ pub fn take_in(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Whether an answer is one that can be given to the kernel, and what it has brought.
+/// Validates a prefetched reply, and returns it with the home resource that it holds.
 fn checked(
     shared: &Shared,
     question: &Question,
@@ -107,7 +109,7 @@ fn checked(
             Ok((Ok(body.to_vec()), Brought::Nothing))
         }
         (Question::Status(_), Ok(body)) => {
-            // Without the zeros at its end.
+            // Home omits trailing zero bytes.
             let mut whole = [0; size_of::<StatxReply>()];
             let start = whole.get_mut(..body.len()).ok_or_else(malformed)?;
             start.copy_from_slice(body);
@@ -157,7 +159,8 @@ fn checked(
     }
 }
 
-/// What is said of the contents counts from now on; who opens the file is told no more of them.
+/// Registers the content description of a prefetched open immediately, and appends it to `body` without
+/// hashes or data.
 fn hear(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(), LinkError> {
     let Some(contents) = &shared.files.contents else {
         return Err(WireError::Malformed("prefetched reply").into());
@@ -173,7 +176,8 @@ fn hear(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(
     Ok(())
 }
 
-/// Gives back what nobody wants. Not for those who deliver what comes from home.
+/// Releases the lookups and handles of unused prefetched replies. Must not be called by a thread that is
+/// delivering frames from home.
 pub fn give_back(shared: &Shared, back: Vec<Brought>) {
     let mut forgets = Vec::new();
     let mut closings = Vec::new();
@@ -202,14 +206,15 @@ pub fn give_back(shared: &Shared, back: Vec<Brought>) {
     home::send_forgets(shared, &forgets);
 }
 
-/// The same for those.
+/// Releases the resources of unused prefetched replies on the memory thread. Safe to call while delivering
+/// frames from home.
 pub fn give_back_later(shared: &Shared, back: Vec<Brought>) {
     if back.iter().any(|brought| *brought != Brought::Nothing) {
         shared.with_memory(Box::new(|shared| give_back(shared, back)));
     }
 }
 
-/// Asks for contents.
+/// Fetches the pieces that are not in the disk cache from home.
 fn fetch(shared: &Shared, wanted: Vec<Wanted>) {
     let Some(contents) = &shared.files.contents else {
         return;
@@ -220,7 +225,7 @@ fn fetch(shared: &Shared, wanted: Vec<Wanted>) {
     }
 }
 
-/// Answers a request by what home has said, if it has: as if it said so now.
+/// Answers a request with a prefetched reply, if there is one, as if home had just sent it.
 pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
     let files = &shared.files;
     if files.places.is_maker(request.header.pid) || !files.coherent.may_be_early(request) {
@@ -234,7 +239,7 @@ pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
     if question.is_none() && listing.is_none() {
         return None;
     }
-    // In the link's order: what comes later has not changed it yet.
+    // Hold the gate to preserve link order: no later frame can invalidate the reply meanwhile.
     let gate = files.coherent.barrier.gate();
     if gate.is_closed() {
         return None;
@@ -254,7 +259,7 @@ pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
         Err(errno) => error_reply(unique, errno),
     };
     match files.home_replied(shared, unique, reply, false) {
-        // No such answer is news of anything.
+        // Prefetched replies never cause invalidations.
         Ok(notices) => debug_assert!(notices.is_empty()),
         Err(error) => {
             warn!("a prefetched reply: {error}");

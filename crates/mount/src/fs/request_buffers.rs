@@ -1,10 +1,11 @@
-//! Room for the kernel's requests.
+//! Buffers for reading FUSE requests.
 //!
-//! What a large write brings is read from the device to where home takes it from, if memory is shared with home: to a place that is
-//! lent ahead, since nobody knows what the next request is. What else comes to lie there is copied out at once.
+//! If memory is shared with home, the data of a large write is read from the device directly into it. The
+//! buffer is allocated in advance, since the next request's type is unknown. Any other data that lands there
+//! is copied out immediately.
 //!
-//! Home refuses a place outside the shared memory, and any place at all from a node with which it shares none. The place of a write-behind
-//! stays lent until home has confirmed the write.
+//! Home rejects buffers outside the shared memory, and all buffers from a node with which it shares none. The
+//! buffer of a write-behind request stays allocated until home has confirmed the write.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
@@ -17,22 +18,22 @@ use super::{OWN, REQUEST_BYTES, TRANSFER_BYTES_MAX};
 use crate::leases::{LENGTH_MAX, LENGTH_MIN, Lease, Leases};
 use crate::sys::{self, memory};
 
-/// What comes before the data of a write.
+/// Size of the headers that precede the data in a write request.
 pub const WRITE_HEAD_BYTES: usize = size_of::<RequestHeader>() + size_of::<WriteRequest>();
 
 const _: () = assert!(LENGTH_MAX >= TRANSFER_BYTES_MAX);
 
-/// The room, for one request at a time.
+/// The buffers for reading one FUSE request at a time.
 #[derive(Debug)]
 pub struct Intake {
     buffer: Box<[u8]>,
     leases: Option<Arc<Leases>>,
-    /// For the data of the next large write.
+    /// A shared memory buffer reserved for the data of the next large write.
     spare: Option<Lease>,
 }
 
 impl Intake {
-    /// Room for any request; `leases` are of the memory that is shared with home.
+    /// Creates buffers that fit any request. `leases` allocates memory shared with home.
     pub fn new(leases: Option<Arc<Leases>>) -> Self {
         Self {
             buffer: vec![0; REQUEST_BYTES].into_boxed_slice(),
@@ -41,10 +42,11 @@ impl Intake {
         }
     }
 
-    /// Reads a request: what of it is in this memory, and the data of a write to a file of home's if that is not.
+    /// Reads one request. The data of a large write to a home file is returned separately if it is in shared
+    /// memory.
     ///
     /// # Errors
-    /// The device's.
+    /// Returns the error from reading the device.
     pub fn read(&mut self, device: &OwnedFd) -> Result<(&mut [u8], Option<Lease>), Errno> {
         if self.spare.is_none() {
             self.spare = self.leases.as_ref().and_then(|leases| leases.lend(LENGTH_MAX));
@@ -83,7 +85,7 @@ mod tests {
     use super::*;
     use crate::fs::HANDLE;
 
-    /// A request with so many bytes after the head that a write has.
+    /// Builds a request with `data_bytes` bytes after the write headers.
     fn request(opcode: Opcode, node: u64, data_bytes: usize) -> Vec<u8> {
         let header = RequestHeader {
             length: (WRITE_HEAD_BYTES + data_bytes) as u32,
@@ -100,7 +102,7 @@ mod tests {
     fn only_large_writes_to_files_of_home_stay_in_shared_memory() {
         let memory = Area::create().unwrap();
         let leases = Leases::new(memory.as_fd()).unwrap();
-        // Like the device it gives one message at a time.
+        // Like the FUSE device, this socket delivers one message per read.
         let (device, kernel) = socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
@@ -134,7 +136,7 @@ mod tests {
                 }
                 assert!(whole == sent, "{opcode:?} {data_bytes}");
             }
-            // What is lent stays as it is.
+            // Later reads have not overwritten the allocated buffers.
             for (data, sent) in lent {
                 let mut bytes = vec![0; data.place().1];
                 data.get(&mut bytes);

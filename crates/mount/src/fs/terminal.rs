@@ -1,9 +1,9 @@
-//! How much memory the `ioctl` commands of terminals and sockets (and a few general ones) take and give.
+//! Argument sizes of terminal, socket and a few generic `ioctl` commands.
 //!
-//! Their numbers are older than the convention that encodes direction and size, so the kernel's FUSE client transfers
-//! nothing for them: the session does, by this table.
+//! These command numbers predate the convention that encodes direction and size, so the kernel's FUSE client
+//! transfers no data for them. The session does so itself, using this table.
 
-/// Memory of a command: bytes that it reads and bytes that it writes at its argument's address.
+/// The numbers of bytes that an `ioctl` command reads and writes at its argument's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transfer {
     /// Bytes read by the command.
@@ -16,25 +16,26 @@ const fn transfer(input: usize, output: usize) -> Option<Transfer> {
     Some(Transfer { input, output })
 }
 
-/// The kernel's `struct termios`.
+/// Size of the kernel's `struct termios`.
 const TERMIOS: usize = 36;
-/// `struct termio`.
+/// Size of `struct termio`.
 const TERMIO: usize = 18;
-/// `struct winsize`.
+/// Size of `struct winsize`.
 const WINSIZE: usize = 8;
-/// `struct serial_struct`.
+/// Size of `struct serial_struct`.
 const SERIAL: usize = 72;
-/// `struct serial_rs485`.
+/// Size of `struct serial_rs485`.
 const RS485: usize = 32;
-/// `int`.
+/// Size of `int`.
 const INT: usize = 4;
 
-/// `struct ifreq`.
+/// Size of `struct ifreq`.
 const IFREQ: usize = 40;
-/// `struct arpreq`.
+/// Size of `struct arpreq`.
 const ARPREQ: usize = 68;
 
-/// The transfer of a command without an encoded size; `None` if the argument is a plain number.
+/// Returns the argument sizes of an `ioctl` command that does not encode them, or `None` if its argument is a
+/// plain number.
 pub fn legacy_transfer(command: u32) -> Option<Transfer> {
     match command {
         // TCGETS
@@ -72,15 +73,16 @@ pub fn legacy_transfer(command: u32) -> Option<Transfer> {
         0x8903..=0x8905 | 0x894b => transfer(0, INT),
         // SIOCGSTAMP, SIOCGSTAMPNS
         0x8906 | 0x8907 => transfer(0, 16),
-        // SIOCGIFNAME; name, flags, addresses, metric, MTU, hardware address, index, queue length and map of an interface.
+        // SIOCGIF*: get an interface's name, flags, addresses, metric, MTU, hardware address, index, queue
+        // length or map.
         0x8910 | 0x8913 | 0x8915 | 0x8917 | 0x8919 | 0x891b | 0x891d | 0x8921 | 0x8927 | 0x8933 | 0x8942
         | 0x8970 => transfer(IFREQ, IFREQ),
-        // The same, set.
+        // SIOCSIF*: the corresponding setters.
         0x8914 | 0x8916 | 0x8918 | 0x891a | 0x891c | 0x891e | 0x8922..=0x8924 | 0x8943 => transfer(IFREQ, 0),
         // SIOCGARP; SIOCDARP, SIOCSARP
         0x8954 => transfer(ARPREQ, ARPREQ),
         0x8953 | 0x8955 => transfer(ARPREQ, 0),
-        // TIOCLINUX is a console's, with an interface of its own.
+        // TIOCLINUX is omitted: it is console-specific and has its own argument format.
         _ => None,
     }
 }

@@ -1,16 +1,18 @@
-//! Write-behind: writes to home's files that are answered once they are in the stream.
+//! Write-behind: completes writes to home's files as soon as they are queued on the link.
 //!
-//! Home executes such a write before anything later from this node, so whoever hears of it sees it. What cannot be seen any more is
-//! whether it succeeded: home says so ahead of any later reply, and the next call on the file gets the error. Each open file is told
-//! once of what went wrong with its node, at a write, `fsync` or `close`.
+//! Home executes such a write before any later request from this node, so any process that learns of the
+//! write sees its data. Only errors are delayed: home reports a failure before any later reply, and the next
+//! call on the file returns it. Each open file reports an error on its inode once, at a write, `fsync` or
+//! `close`.
 //!
-//! Home gives leave for each open file; it is good for [`LEAVE`], is asked for anew with a write, and is off for all files as soon
-//! as home says that there is little room, or that a write took long. What has not been confirmed is bounded: beyond that, a write
-//! waits for its answer as if it was not behind (but for pages of mapped files, of which the kernel never has many). A reply to any
-//! later request of the file door confirms all that was before it.
+//! Home grants a write-behind lease per open file. The lease lasts for [`LEAVE`] and is renewed along with a
+//! write. All leases expire as soon as home reports low free space or a slow write. Unconfirmed writes are
+//! bounded; beyond the bound, writes are synchronous (except for the writeback of mapped pages, of which the
+//! kernel never has many). The reply to any later FUSE request confirms all earlier writes.
 //!
-//! A `close` does not wait for home while the leave is good: as natively, only `fsync` reports a later error of the disk. Otherwise it waits unless all writes
-//! of the file are known to be done. `fsync`, and writes with `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms, always wait.
+//! While the lease is valid, `close` does not wait for home: as on a local file system, only `fsync` reports
+//! a later disk error. Otherwise `close` waits unless all writes to the file are confirmed. `fsync` always
+//! waits, as do writes with `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -25,70 +27,71 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::{Request, lock};
 use crate::leases::Lease;
 
-/// How long home's word counts that writes will succeed.
+/// Duration of a write-behind lease, during which home expects writes to succeed.
 const LEAVE: Duration = Duration::from_secs(2);
 
-/// It is asked for anew when so little of it is left.
+/// A write-behind lease is renewed when less than this time remains.
 const LEAVE_WANED: Duration = Duration::from_millis(1500);
 
-/// Most bytes that home has not confirmed.
+/// Maximum number of written bytes that home has not confirmed.
 const WINDOW_BYTES: usize = 16 << 20;
 
-/// Most writes that home has not confirmed.
+/// Maximum number of writes that home has not confirmed.
 const WINDOW_WRITES: usize = 4096;
 
-/// After so many bytes home is asked for a word.
+/// Number of written bytes after which an acknowledgement is requested from home.
 const ASKED_BYTES: usize = WINDOW_BYTES / 4;
 
-/// After so many writes home is asked for a word.
+/// Number of writes after which an acknowledgement is requested from home.
 const ASKED_WRITES: usize = WINDOW_WRITES / 4;
 
-/// Writes that end beyond this wait for home: the file system's largest file may be no larger.
+/// Writes that start beyond this offset are synchronous, because they may exceed the file system's maximum
+/// file size.
 const END_MAX: u64 = 1 << 40;
 
-/// What is to be done with a write that has been sent.
+/// How a write is completed after it has been sent to home.
 #[derive(Debug)]
 pub enum Course {
-    /// Its caller is told that all is written.
+    /// Report success to the caller immediately with this reply.
     Answer(Vec<u8>),
-    /// Home's reply is waited for.
+    /// Wait for home's reply.
     Wait(Settling),
 }
 
-/// What home says of a write that had been answered.
+/// Home's result for a write that has already been reported as successful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Word {
-    /// It is done.
+    /// The write succeeded.
     Done,
-    /// It is not: what is kept of this node's contents is not what home has.
+    /// The write failed, so the inode's cached contents differ from home's.
     Failed {
-        /// The node.
+        /// The inode that was written.
         node: u64,
     },
 }
 
-/// What the caller of `close` waits for.
+/// Whether a `close` must wait for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Closing {
-    /// Home's answer: it may be an error.
+    /// Wait for home's reply, which may be an error.
     Waits,
-    /// Nothing. Home is told, and its reply confirms the writes.
+    /// Return immediately and send the flush asynchronously. Its reply confirms the writes.
     Behind,
-    /// Nothing, and home need not be told.
+    /// Return immediately without contacting home.
     Settled,
 }
 
-/// A request whose reply says that all writes before it are done.
+/// A request whose reply confirms all earlier writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Settling {
     handle: u64,
-    /// It asks home for leave.
+    /// The request asks home to renew the write-behind lease.
     asks: bool,
-    /// Count of writes before it.
+    /// Number of asynchronous writes sent before the request.
     through: u64,
 }
 
-/// What is known of the writes that have not been confirmed.
+/// Tracks write-behind leases and the writes that home has not confirmed.
 #[derive(Debug, Default)]
 pub struct WriteBehind {
     state: Mutex<State>,
@@ -96,50 +99,50 @@ pub struct WriteBehind {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Files that can be written through, by handle.
+    /// The writable open files, by handle.
     files: HashMap<u64, File>,
-    /// Their nodes.
+    /// The inodes that have writable open files.
     nodes: HashMap<u64, Node>,
-    /// Writes that home has not confirmed, in the stream's order.
+    /// Writes that home has not confirmed, in link order.
     sent: VecDeque<Sent>,
-    /// Their places among all there have been, by FUSE's number.
+    /// The sequence number of each unconfirmed write, by FUSE request ID.
     places: HashMap<u64, u64>,
-    /// Bytes of them.
+    /// Total size of the unconfirmed writes.
     sent_bytes: usize,
-    /// How many have been confirmed; the first of `sent` is the next.
+    /// Number of confirmed writes, which is also the sequence number of the first entry in `sent`.
     confirmed: u64,
-    /// Open files that can be mapped for stores.
+    /// Number of open files that allow shared writable mappings.
     mappable: usize,
-    /// Bytes and writes since home was asked last.
+    /// Bytes and writes sent since an acknowledgement was last requested.
     unasked: (usize, usize),
 }
 
 #[derive(Debug)]
 struct File {
     node: u64,
-    /// Until when home's leave is good; `None` if there never is one.
+    /// The expiry time of the write-behind lease; `None` if write-behind is disabled for the file.
     leave: Option<Instant>,
-    /// Home has been asked for it.
+    /// A lease renewal is in flight.
     is_asking: bool,
-    /// How many failures of its node it has been told of.
+    /// The inode's failure count when this open file last reported an error.
     told: u64,
-    /// It can be read as well, and so be mapped for stores.
+    /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
 }
 
 #[derive(Debug, Default)]
 struct Node {
-    /// Open files of it.
+    /// Number of writable open files for the inode.
     files: usize,
-    /// Those that can be mapped for stores.
+    /// Number of the inode's open files that allow shared writable mappings.
     mappable: usize,
-    /// The place after its last write.
+    /// One past the sequence number of the inode's last write.
     last: u64,
-    /// How many writes have failed.
+    /// Number of failed writes to the inode.
     failures: u64,
-    /// Why the last did.
+    /// The errno of the last failed write.
     errno: i32,
-    /// Somebody has been told.
+    /// The last failure has been reported through at least one open file.
     is_told: bool,
 }
 
@@ -149,12 +152,12 @@ struct Sent {
     node: u64,
     handle: u64,
     bytes: usize,
-    /// Where what is written is, until home has written it.
+    /// Keeps the shared memory buffer allocated until home has written its data.
     _data: Option<Lease>,
 }
 
 impl State {
-    /// Home has executed the first `through` of all writes there have been.
+    /// Confirms all writes with sequence numbers below `through`.
     fn confirm(&mut self, through: u64) {
         while self.confirmed < through
             && let Some(sent) = self.sent.pop_front()
@@ -165,7 +168,7 @@ impl State {
         }
     }
 
-    /// How many there have been.
+    /// Returns the total number of asynchronous writes sent so far.
     fn count(&self) -> u64 {
         self.confirmed + self.sent.len() as u64
     }
@@ -179,7 +182,7 @@ impl State {
             debug!("a write to inode {node}, which is no longer open, failed: errno {errno}");
         }
         for file in self.files.values_mut().filter(|file| file.node == node) {
-            // From now on its writes are waited for.
+            // Writes through this file are synchronous from now on.
             file.leave = None;
         }
     }
@@ -198,7 +201,7 @@ impl State {
         self.sent_bytes + bytes > WINDOW_BYTES || self.sent.len() >= WINDOW_WRITES
     }
 
-    /// What an open file has not been told yet of its node.
+    /// Takes the inode's write error, if this open file has not reported it yet.
     fn tell(&mut self, handle: u64) -> Option<i32> {
         let file = self.files.get_mut(&handle)?;
         let node = self.nodes.get_mut(&file.node)?;
@@ -227,14 +230,15 @@ impl State {
 }
 
 impl WriteBehind {
-    /// A file was opened that can be written; `may` if home gives leave. If it can be read as well it can be mapped for stores.
+    /// Registers a writable open file. `may` means that home grants a write-behind lease; `is_mappable` means
+    /// that the file is also readable, which allows shared writable mappings.
     pub fn opened(&self, handle: u64, node: u64, may: bool, is_mappable: bool, now: Instant) {
         let mut state = lock(&self.state);
         state.mappable += usize::from(is_mappable);
         let entry = state.nodes.entry(node).or_default();
         entry.files += 1;
         entry.mappable += usize::from(is_mappable);
-        // What nobody has been told yet, the next to open the file is.
+        // A new open file inherits an error that has not been reported yet.
         let told = entry.failures - u64::from(entry.failures > 0 && !entry.is_told);
         let leave = may.then(|| now + LEAVE);
         let file = File {
@@ -247,7 +251,7 @@ impl WriteBehind {
         state.files.insert(handle, file);
     }
 
-    /// An open file is no more.
+    /// Unregisters an open file that has been released.
     pub fn released(&self, handle: u64) {
         let mut state = lock(&self.state);
         let Some(file) = state.files.remove(&handle) else {
@@ -263,19 +267,19 @@ impl WriteBehind {
         }
     }
 
-    /// Whether there is an open file that can be mapped for stores.
+    /// Returns whether any open file allows shared writable mappings.
     pub fn has_mappable(&self) -> bool {
         lock(&self.state).mappable > 0
     }
 
-    /// The nodes that have one.
+    /// Returns the inodes with an open file that allows shared writable mappings.
     pub fn mappable_nodes(&self) -> Vec<u64> {
         let state = lock(&self.state);
         let nodes = state.nodes.iter().filter(|(_, node)| node.mappable > 0);
         nodes.map(|(node, _)| *node).collect()
     }
 
-    /// Whether this node has one.
+    /// Returns whether an inode has an open file that allows shared writable mappings.
     pub fn is_mappable(&self, node: u64) -> bool {
         lock(&self.state)
             .nodes
@@ -283,16 +287,17 @@ impl WriteBehind {
             .is_some_and(|node| node.mappable > 0)
     }
 
-    /// Whether an open file is one of this node that can be written.
+    /// Returns whether `handle` is a writable open file of inode `node`.
     pub fn knows(&self, handle: u64, node: u64) -> bool {
         let state = lock(&self.state);
         state.files.get(&handle).is_some_and(|file| file.node == node)
     }
 
-    /// A write is about to be sent to home: how it is to be answered, which the request then says, too.
+    /// Decides whether a write that is about to be sent waits for home, and sets the request's flags
+    /// accordingly.
     ///
     /// # Errors
-    /// An earlier write's, which is the answer.
+    /// Returns the errno of an earlier failed write, to be used as the reply.
     pub fn write(&self, request: &mut Request<'_>, now: Instant) -> Result<Option<Course>, i32> {
         let record: WriteRequest = request.record()?;
         let unique = request.header.unique;
@@ -310,8 +315,8 @@ impl WriteBehind {
         let node = file.node;
         let waits = (libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT) as u32;
         let may = file.leave.is_some_and(|until| now < until) && record.flags & waits == 0;
-        // Pages of mapped files are always behind, however much is under way: nobody waits for them, and what comes after them relies on
-        // their being written in order.
+        // Writeback of mapped pages is asynchronous even if the window is full: no caller waits for it, and
+        // later operations rely on it being executed in order.
         let is_behind =
             node == request.header.node && (of_cache || may && !is_full && record.offset <= END_MAX);
         let is_waning = file.leave.is_some_and(|until| until < now + LEAVE_WANED) && !file.is_asking;
@@ -352,8 +357,8 @@ impl WriteBehind {
         ))))
     }
 
-    /// A request is about to be sent to set attributes of a file, which is certain to be done: whether its caller can be told so. The request then says
-    /// that nobody waits.
+    /// Marks a `SETATTR` that is certain to succeed as asynchronous, if the file has a valid lease. Returns
+    /// true if the caller can be answered immediately.
     pub fn set(&self, request: &mut Request<'_>, now: Instant) -> bool {
         let node = request.header.node;
         let mut state = lock(&self.state);
@@ -379,7 +384,8 @@ impl WriteBehind {
         true
     }
 
-    /// A request is about to be sent whose reply is to tell of all writes before it.
+    /// Captures the current write count for a request that is about to be sent, and whose reply will confirm
+    /// all earlier writes.
     pub fn settling(&self, handle: u64) -> Settling {
         Settling {
             handle,
@@ -388,8 +394,9 @@ impl WriteBehind {
         }
     }
 
-    /// What closing this file tells its caller: nothing if home has given leave for it, so that its file system has nothing to say, and all its
-    /// writes are done, or as good as done.
+    /// Decides whether closing a file must wait for home. It need not if home granted a lease (so its file
+    /// system reports nothing on close), no error is pending, and all writes are confirmed or the lease is
+    /// still valid.
     pub fn closing(&self, handle: u64, now: Instant) -> Closing {
         let state = lock(&self.state);
         let Some(file) = state.files.get(&handle) else {
@@ -408,19 +415,21 @@ impl WriteBehind {
         }
     }
 
-    /// Whether home has given leave for a file, so that its file system does nothing when it is closed.
+    /// Returns whether home has granted a lease for a file, even an expired one. This implies that its file
+    /// system does nothing on close.
     pub fn has_leave(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);
         file.is_some_and(|file| file.leave.is_some())
     }
 
-    /// Whether something has been written to a node that home has perhaps not done yet.
+    /// Returns whether an inode has unconfirmed writes.
     pub fn is_pending(&self, node: u64) -> bool {
         lock(&self.state).sent.iter().any(|sent| sent.node == node)
     }
 
-    /// Home has replied to what settles. An error of an earlier write is the answer in place of success.
+    /// Handles home's reply to a flush or `fsync`. Returns the errno of an earlier failed write, to be
+    /// reported instead of success.
     pub fn settled(&self, settling: Settling, error: i32) -> Option<i32> {
         let mut state = lock(&self.state);
         state.confirm(settling.through);
@@ -431,12 +440,14 @@ impl WriteBehind {
         }
     }
 
-    /// Home has replied to what settles, but nobody waited for it: an error is kept for the next call on the file.
+    /// Handles home's reply to an asynchronous flush. Any write error stays pending for the next call on the
+    /// file.
     pub fn confirmed(&self, settling: Settling) {
         lock(&self.state).confirm(settling.through);
     }
 
-    /// Home has replied to a write for which its caller waited. The reply's body is as the kernel is to see it then.
+    /// Handles home's reply to a synchronous write, and clears the lease flag in `body` before the kernel
+    /// sees it.
     pub fn waited(&self, settling: Settling, error: i32, body: &mut [u8], now: Instant) {
         let mut state = lock(&self.state);
         state.confirm(settling.through);
@@ -451,7 +462,7 @@ impl WriteBehind {
         }
     }
 
-    /// Home has replied to something: what that means, if it was a write that had been answered.
+    /// Handles home's reply if it is for an asynchronous write. Returns `None` for other requests.
     pub fn replied(&self, unique: u64, error: i32, body: &[u8], now: Instant) -> Option<Word> {
         let mut state = lock(&self.state);
         let &place = state.places.get(&unique)?;
@@ -484,7 +495,7 @@ mod tests {
         next: u64,
     }
 
-    /// What became of a write.
+    /// The outcome of a write in a test.
     #[derive(Debug, PartialEq)]
     enum Written {
         Accepted { unique: u64, asks: bool },
@@ -602,7 +613,7 @@ mod tests {
         assert_eq!(word, Some(Word::Done));
         door.now += LEAVE / 2;
         assert!(door.is_behind(1, 10).is_some());
-        // Nothing was heard of home in time.
+        // Home has not renewed the lease in time.
         door.now += LEAVE;
         let (late, settling) = door.write(1, 10, 0);
         assert_eq!(late, Written::Waits { asks: false });
@@ -640,7 +651,7 @@ mod tests {
             sent += 1;
         }
         assert_eq!(sent, WINDOW_BYTES >> 20);
-        // The reply to one that waits tells of all before it.
+        // The reply to a synchronous write confirms all earlier writes.
         let (_, settling) = door.write(1, 1 << 20, 0);
         assert_eq!(door.closing(1), Closing::Behind);
         door.now += LEAVE;
@@ -665,12 +676,12 @@ mod tests {
         let unique = door.is_behind(1, 10).unwrap();
         door.fails(unique, libc::ENOSPC);
         assert_eq!(door.write(1, 10, 0).0, Written::Failed(libc::ENOSPC));
-        // Its writes wait from now on.
+        // Writes through this file are now synchronous.
         assert!(matches!(door.write(1, 10, 0).0, Written::Waits { .. }));
         assert_eq!(door.closes(1), None);
         assert_eq!(door.closing(2), Closing::Waits);
         assert_eq!(door.closes(2), Some(libc::ENOSPC));
-        // Somebody has been told; who opens it now is not.
+        // The error has been reported, so a new open file does not see it.
         door.open(3, true);
         assert_eq!(door.closes(3), None);
         let unique = door.is_behind(3, 10).unwrap();
@@ -689,7 +700,7 @@ mod tests {
         door.fails(unique, libc::ENOSPC);
         assert_eq!(door.write_behind.settled(settling, 0), Some(libc::ENOSPC));
         assert_eq!(door.write_behind.settled(settling, 0), None);
-        // What home says of something else is none of this.
+        // Replies that match no unconfirmed write are ignored.
         assert_eq!(door.write_behind.replied(unique, -libc::EIO, &[], door.now), None);
         assert_eq!(door.write_behind.replied(99, 0, &[], door.now), None);
     }

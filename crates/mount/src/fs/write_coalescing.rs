@@ -1,9 +1,10 @@
-//! Small writes that follow each other closely go home as one.
+//! Coalesces small consecutive writes into one request.
 //!
-//! This is for writes that nobody waits for ([`behind`](super::write_behind)), and that begin where the last one ended, by the same caller and
-//! through the same open file. Each is held in the link's order for a moment ([`Writer::hold_frame`]), in which those that follow it within [`CLOSELY`]
-//! become part of it. Whatever else is sent goes after it. So its caller does not wait either until it has been handed to the kernel, which takes longer than
-//! all else that is done for him.
+//! This applies to asynchronous writes ([`write_behind`](super::write_behind)) that start where the previous
+//! one ended, from the same caller and through the same open file. Each is held briefly at its position in
+//! link order ([`Writer::hold_frame`]), and writes that follow within [`CLOSELY`] are appended to it. Any
+//! other frame is sent after it. The caller thus also avoids waiting for the socket write, which takes longer
+//! than all other work on its request.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -16,16 +17,16 @@ use zerocopy::FromBytes;
 use super::lock;
 use super::request_buffers::WRITE_HEAD_BYTES;
 
-/// Writes that follow each other at this distance are taken for many.
+/// Maximum interval between writes that are coalesced.
 const CLOSELY: Duration = Duration::from_millis(1);
 
-/// Most bytes of a small write.
+/// Maximum size of a write that is eligible for coalescing.
 const SMALL_BYTES_MAX: usize = 8 << 10;
 
-/// Most bytes of several in one.
+/// Maximum size of a coalesced write.
 const JOINED_BYTES_MAX: usize = 64 << 10;
 
-/// What went home last.
+/// Coalesces writes by tracking the last small write sent to home.
 #[derive(Debug, Default)]
 pub struct Joined {
     last: Mutex<Option<Last>>,
@@ -37,7 +38,7 @@ struct Last {
     when: Instant,
 }
 
-/// What is said of a write before its data.
+/// The headers of a write request.
 #[derive(Debug, Clone, Copy)]
 struct Head {
     header: RequestHeader,
@@ -45,7 +46,7 @@ struct Head {
 }
 
 impl Head {
-    /// Of a small write that can be part of another. `bytes` are the whole request.
+    /// Parses the headers of the complete request `bytes`, if it is a write that can be coalesced.
     fn of(bytes: &[u8]) -> Option<Self> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).ok()?;
         let (record, data) = WriteRequest::read_from_prefix(body).ok()?;
@@ -58,7 +59,7 @@ impl Head {
         self.record.offset.saturating_add(self.record.size.into())
     }
 
-    /// Whether both can be one write.
+    /// Returns whether `next` can be appended to this write.
     fn is_followed_by(&self, next: &Self) -> bool {
         let caller = |head: &Self| {
             (
@@ -83,11 +84,11 @@ impl Head {
 }
 
 impl Joined {
-    /// Sends a write that its caller does not wait for, or sees to it that it is sent soon. `bytes` are the whole request. False if it is
-    /// none that this is for.
+    /// Queues an asynchronous write to be sent shortly, appending it to the previous one if possible. `bytes`
+    /// is the complete request. Returns false, without sending, if the write is not eligible.
     ///
     /// # Errors
-    /// Those of the link.
+    /// Fails if writing to the link fails.
     pub fn send(&self, writer: &Writer, bytes: &[u8], now: Instant) -> Result<bool, LinkError> {
         let Some(head) = Head::of(bytes) else {
             return Ok(false);
@@ -109,7 +110,7 @@ impl Joined {
     }
 }
 
-/// Appends a write's data to a frame, if that has one before it.
+/// Appends a write's data to `frame` if that holds the directly preceding write. Returns whether it did.
 fn extend(frame: &mut Frame, next: &Head, bytes: &[u8]) -> bool {
     let length = frame.payload.len() + next.record.size as usize;
     let Ok((header, body)) = RequestHeader::mut_from_prefix(&mut frame.payload) else {
@@ -199,7 +200,7 @@ mod tests {
                 .unwrap();
         }
 
-        /// The next write that home gets: its handle, offset and data.
+        /// Returns the handle, offset and data of the next write that home receives.
         fn next(&mut self) -> (u64, u64, Vec<u8>) {
             let frame = self.home.read_frame().unwrap();
             let (header, body) = RequestHeader::read_from_prefix(&frame.payload).unwrap();
@@ -209,7 +210,7 @@ mod tests {
             (record.handle, record.offset, data.to_vec())
         }
 
-        /// All that home gets until it gets a frame of other bytes.
+        /// Returns the data of all writes that home receives before the frame `last`.
         fn until(&mut self, last: &[u8]) -> Vec<Vec<u8>> {
             let mut all = Vec::new();
             loop {
@@ -260,14 +261,14 @@ mod tests {
     fn what_follows_closely_is_one_write() {
         let mut door = Door::new();
         for (offset, data) in [(0, "ab"), (2, "c"), (3, "def"), (6, "g")] {
-            // As the kernel says of guests, who have no capabilities outside of their world.
+            // The kernel sets `KILL_SUIDGID` for guests, which have no capabilities outside their sandbox.
             let flags = write_flag::BEHIND | write_flag::KILL_SUIDGID;
             door.write_as(1, offset, data.as_bytes(), flags);
         }
         door.other(b"other");
         let all = door.until(b"other").concat();
         assert_eq!(all, b"abcdefg");
-        // How many they were depends on how fast this went.
+        // The number of frames depends on timing.
         assert_eq!(door.joined.last.lock().unwrap().as_ref().unwrap().head.end(), 7);
     }
 
@@ -276,7 +277,7 @@ mod tests {
         let mut door = Door::new();
         door.write(1, 0, b"ab");
         assert_eq!(door.next(), (1, 0, b"ab".to_vec()));
-        // Who sees to it rests by now, or does soon.
+        // The thread that sends held frames is idle by now, or soon will be.
         for pause in [0, 30] {
             std::thread::sleep(Duration::from_millis(pause));
             door.write(1, 8, b"x");
@@ -290,7 +291,7 @@ mod tests {
         door.write(1, 0, b"ab");
         door.now += CLOSELY;
         door.write(1, 2, b"c");
-        // Another file, another place, one that is waited for, and one that comes late.
+        // Not coalesced: a different file, a different offset, a synchronous write and a late write.
         door.write(2, 3, b"d");
         door.write(2, 9, b"e");
         door.write_as(2, 10, b"f", 0);

@@ -1,17 +1,17 @@
-//! Contents of homes' files, kept on the node's disk from session to session.
+//! The node's disk cache of homes' file contents, which persists across sessions.
 //!
-//! The unit is the [piece](afield_link::contents), a file named by its BLAKE3 hash:
+//! The unit of storage is the [piece](afield_link::contents), a file named by its BLAKE3 hash:
 //!
 //! ```text
-//! DIRECTORY/total                   bytes of all pieces; its lock is held while pieces are added or removed
+//! DIRECTORY/total                   total size of all pieces; locked while pieces are added or removed
 //! DIRECTORY/HOME/xx/yyyy…           a piece whose hash is xxyyyy…
 //! ```
 //!
-//! Each home has its own pieces, so that to know a hash is no way to anything that another home has sent. What is on the disk is
-//! believed only if its hash is its name: it may have been damaged, cut short by a crash, or written by somebody else. Nothing is
-//! ever synchronised, since what is lost is fetched again.
+//! Each home has its own directory, so knowing a hash gives no access to another home's data. A piece is used
+//! only if its hash matches its name, since it may have been corrupted, truncated by a crash or tampered
+//! with. Nothing is ever synced, because lost pieces are fetched again.
 //!
-//! Several sessions, each a process, use one store. When it is full, pieces go that have not been used for the longest time.
+//! Several session processes share one store. When it is full, the least recently used pieces are evicted.
 
 mod room;
 
@@ -28,49 +28,49 @@ use tracing::{debug, warn};
 
 use room::Room;
 
-/// A piece that was used so lately is not marked as used again.
+/// Minimum interval between updates of a piece's last-use time.
 const USED_LATELY: Duration = Duration::from_secs(60);
 
-/// Why there is no store.
+/// An error opening the disk cache.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The directory cannot be used.
+    /// The cache directory cannot be created or accessed.
     #[error("{}: {}", path.display(), afield_link::wire::plain_error(crate::sys::errno(source)))]
     Directory {
-        /// Which.
+        /// The directory's path.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Others than its owner could read or change what is kept.
+    /// Other users could read or modify the cache directory.
     #[error("{} belongs to another user, or others have access to it", .0.display())]
     Shared(PathBuf),
 }
 
-/// What a node does about keeping contents.
+/// The configuration of a node's disk cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// Where they are kept.
+    /// The cache directory.
     pub directory: PathBuf,
-    /// Most bytes of them; 0: none are kept.
+    /// Maximum cache size in bytes; 0 disables the cache.
     pub most_bytes: u64,
 }
 
-/// The pieces of one home.
+/// One home's part of the disk cache.
 #[derive(Debug)]
 pub struct Store {
-    /// The home's.
+    /// The directory that holds this home's pieces.
     directory: PathBuf,
     room: Room,
-    /// For names of files that are being written.
+    /// Counter for naming temporary files.
     next: AtomicU64,
 }
 
 impl Store {
-    /// The pieces of `home`, which is a name that no other home can have, and a file's name.
+    /// Opens the disk cache for `home`, which must be a valid file name and unique to that home.
     ///
     /// # Errors
-    /// The directory cannot be made, or is not its user's alone.
+    /// Fails if the directory cannot be created or is not private to the current user.
     pub fn open(policy: &Policy, home: &str) -> Result<Self, StoreError> {
         let directory = policy.directory.join(home);
         for path in [&policy.directory, &directory] {
@@ -102,7 +102,7 @@ impl Store {
         self.directory.join(&text[..2]).join(&text[2..])
     }
 
-    /// The piece with this hash, if it is there.
+    /// Returns the piece with this hash, if it is cached and intact.
     pub fn read(&self, wanted: &Hash) -> Option<Vec<u8>> {
         let path = self.path(wanted);
         match read_piece(&path) {
@@ -120,12 +120,12 @@ impl Store {
         }
     }
 
-    /// Keeps pieces, and says how many of them are new.
+    /// Stores pieces and returns how many were new.
     ///
     /// # Errors
-    /// The disk is full, say. Those that are there are whole.
+    /// Fails on an I/O error, such as a full disk. No partial piece is left behind.
     pub fn add<'a>(&self, pieces: impl IntoIterator<Item = (Hash, &'a [u8])>) -> io::Result<usize> {
-        // What is there may be damaged: somebody has fetched it again for a reason.
+        // Verify existing pieces: corruption may be why they were fetched again.
         let missing: Vec<_> = pieces
             .into_iter()
             .filter(|(hash, _)| self.read(hash).is_none())
@@ -160,7 +160,7 @@ impl Store {
                 DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
                 create()?
             }
-            // Left by a process that had this one's id, in another namespace or before.
+            // Left by a process with the same pid, earlier or in another pid namespace.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 fs::remove_file(&unfinished)?;
                 create()?
@@ -178,7 +178,7 @@ impl Store {
     }
 }
 
-/// The bytes of a piece's file, and marks it as used.
+/// Reads a piece's file and updates its last-use time.
 fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = OpenOptions::new()
         .read(true)
@@ -196,14 +196,14 @@ fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
     Ok(piece)
 }
 
-/// The time of modification says when a piece was last used: it is never modified.
+/// Records a piece's last use in its modification time, which is free for this because pieces are immutable.
 fn mark_used(file: &File, status: &fs::Metadata) {
     let now = SystemTime::now();
     let lately = status
         .modified()
         .is_ok_and(|used| now.duration_since(used).is_ok_and(|since| since < USED_LATELY));
     if !lately {
-        // On a disk that is read-only now, it does not matter.
+        // Failure is harmless, for example on a disk that has become read-only.
         let _ = file.set_modified(now);
     }
 }

@@ -1,8 +1,9 @@
-//! The bound on what a store keeps, over all homes and all sessions.
+//! Enforces the disk cache's size limit across all homes and sessions.
 //!
-//! How much there is stands in a file, changed under its lock with every piece, so that nobody has to look through the directories.
-//! A piece counts before it is written, since a session may end at any moment. So the total can be too high, as it is after a user has removed
-//! files, but not too low; it is counted anew whenever room has to be made.
+//! The total size is stored in a file and updated under its lock for every piece, which avoids directory
+//! scans. A piece is counted before it is written, since a session may end at any moment. The total can thus
+//! be too high, as it also is after a user has removed files, but never too low. It is recomputed before
+//! every eviction.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,24 +15,25 @@ use std::time::SystemTime;
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
 
-/// What the names of unfinished files begin with.
+/// The name prefix of temporary files that are still being written.
 pub const UNFINISHED: &str = ".unfinished-";
 
-/// Room is made for as much more, in parts of the whole, as that it is not soon needed again.
+/// Eviction frees at least the size limit divided by this value, so that it is not needed again soon.
 const SPARE_PART: u64 = 10;
 
-/// The bound.
+/// The disk cache's size limit and usage counter.
 #[derive(Debug)]
 pub struct Room {
     directory: PathBuf,
     total: File,
-    /// The file's lock excludes other sessions, but not this one's threads: they share the open file.
+    /// Serialises this session's threads. The file lock excludes only other sessions, because the threads
+    /// share one open file.
     threads: Mutex<()>,
     most_bytes: u64,
 }
 
 impl Room {
-    /// The bound on what is in `directory`.
+    /// Opens the usage counter in `directory`, with a limit of `most_bytes`.
     pub fn open(directory: &Path, most_bytes: u64) -> io::Result<Self> {
         let total = OpenOptions::new()
             .read(true)
@@ -49,7 +51,7 @@ impl Room {
         })
     }
 
-    /// Waits until nobody else adds pieces.
+    /// Blocks until the caller has exclusive access for adding pieces.
     pub fn lock(&self) -> io::Result<Locked<'_>> {
         let turn = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
@@ -70,7 +72,7 @@ impl Room {
     }
 }
 
-/// The right to add pieces.
+/// A guard that grants exclusive access for adding pieces to the disk cache.
 #[derive(Debug)]
 pub struct Locked<'a> {
     room: &'a Room,
@@ -78,7 +80,7 @@ pub struct Locked<'a> {
     _turn: MutexGuard<'a, ()>,
 }
 
-/// A piece as it is on the disk.
+/// The metadata of a piece on disk.
 struct Kept {
     used: SystemTime,
     bytes: u64,
@@ -86,10 +88,10 @@ struct Kept {
 }
 
 impl Locked<'_> {
-    /// Counts a piece that is about to be written, and makes room for it.
+    /// Accounts for a piece that is about to be written, evicting others if necessary.
     ///
     /// # Errors
-    /// `StorageFull` if there can be none.
+    /// `StorageFull` if the piece cannot fit.
     pub fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         self.make(bytes)?;
         self.bytes += bytes;
@@ -126,14 +128,15 @@ impl Locked<'_> {
         self.room.total.write_all_at(&self.bytes.to_le_bytes(), 0)
     }
 
-    /// All pieces. Removes unfinished files: only the lock's holder writes, so they are left over.
+    /// Lists all pieces. Also removes temporary files, which must be stale because only the lock holder
+    /// writes.
     fn all(&self) -> io::Result<Vec<Kept>> {
         let mut all = Vec::new();
         for home in folders(&self.room.directory)? {
             for folder in folders(&home)? {
                 for entry in fs::read_dir(folder)? {
                     let entry = entry?;
-                    // A session may have removed a damaged one in between.
+                    // Another session may have removed a corrupt piece in the meantime.
                     let Ok(status) = entry.metadata() else { continue };
                     let used = status.modified()?;
                     if !entry
@@ -159,12 +162,12 @@ impl Locked<'_> {
 
 impl Drop for Locked<'_> {
     fn drop(&mut self) {
-        // It cannot fail on an open file; if it did, closing would unlock.
+        // Unlocking an open file cannot fail; if it did, closing the file would release the lock.
         let _ = flock(&self.room.total, FlockOperation::Unlock);
     }
 }
 
-/// The directories in one.
+/// Returns the subdirectories of `directory`.
 fn folders(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for entry in fs::read_dir(directory)? {

@@ -2,7 +2,7 @@ use super::*;
 
 use std::sync::atomic::AtomicUsize;
 
-/// A directory that goes with the test.
+/// A temporary directory that is removed on drop.
 struct Place(PathBuf);
 
 impl Place {
@@ -91,20 +91,20 @@ fn damage_is_seen_and_repaired() {
         keep(&store, &piece(1));
         assert_eq!(store.read(&wanted), Some(piece(1)));
     }
-    // Neither a link nor anything else is followed or waited for.
+    // Symbolic links are not followed, and special files do not block the read.
     fs::remove_file(&path).unwrap();
     std::os::unix::fs::symlink("/dev/zero", &path).unwrap();
     assert_eq!(store.read(&wanted), None);
 }
 
-/// Bytes of all pieces, finished or not.
+/// Returns the total size of all pieces, including temporary files.
 fn bytes_in(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().flatten();
     entries
         .map(|entry| match entry.path() {
             path if path.is_dir() => bytes_in(&path),
             path if path.ends_with("total") => 0,
-            // A session may have removed it in between.
+            // A session may have removed the file in the meantime.
             path => fs::metadata(path).map_or(0, |status| status.len()),
         })
         .sum()
@@ -121,7 +121,7 @@ fn what_was_not_used_goes_first_and_the_bound_holds() {
         file.set_modified(old + Duration::from_secs(number as u64))
             .unwrap();
     }
-    // The oldest is used again.
+    // Use the oldest piece again.
     assert!(store.read(&hashes[0]).is_some());
     let other = place.store("b", 100_000);
     let new = keep(&other, &piece(1000));
@@ -133,7 +133,7 @@ fn what_was_not_used_goes_first_and_the_bound_holds() {
         keep(&store, &piece(2000 + number));
         assert!(bytes_in(&place.0) <= 100_000);
     }
-    // One that is larger than the bound.
+    // A piece that is larger than the limit.
     let large = vec![0; PIECE_BYTES];
     let small = place.store("c", 1000);
     let error = small.add([(hash(&large), &large[..])]).unwrap_err();
@@ -191,7 +191,7 @@ fn sessions_do_not_disturb_each_other() {
     let place = Place::new();
     let threads: Vec<_> = (0..4)
         .map(|_| {
-            // Opened anew, as by another process: the lock is the open file's.
+            // Open the store separately, as another process would: the lock belongs to the open file.
             let store = place.store("a", 20_000);
             std::thread::spawn(move || {
                 for number in 0..200 {

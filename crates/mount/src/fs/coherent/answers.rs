@@ -1,9 +1,11 @@
-//! What home has said of nodes to questions that the kernel does not keep the answers to: whether somebody may read or execute
-//! something, and that an extended attribute is not there. A shell asks the former of whatever it may execute, the kernel the latter of
-//! whatever it executes.
+//! Caches per-inode results that the kernel does not cache: access checks and absent extended attributes. A
+//! shell checks access to every candidate executable, and the kernel queries an extended attribute of every
+//! file that it executes.
 //!
-//! Both follow from what home tells the changes of. Whether something may be written does not: it depends on flags of files, of whose
-//! changes the kernel there tells nobody. So home looks at them itself, for some directories, and says of which ([`WRITABLE`](afield_link::post_op::WRITABLE)).
+//! Read access, execute access and extended attributes depend only on state for which home sends
+//! invalidations. Write access also depends on inode flags, whose changes home's kernel does not report. Home
+//! therefore polls these flags for some directories, and marks those as
+//! [`WRITABLE`](afield_link::post_op::WRITABLE).
 
 use std::collections::HashMap;
 
@@ -11,26 +13,26 @@ use afield_abi::fuse::{AccessRequest, GetExtendedRequest, Opcode};
 
 use crate::fs::Request;
 
-/// Most nodes of which there are answers. With more of them, all are forgotten.
+/// Maximum number of inodes with cached results. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 14;
 
-/// Most answers of a node.
+/// Maximum number of cached results per inode.
 const ANSWERS_MAX: usize = 8;
 
-/// Longest name of an attribute.
+/// Maximum length of an extended attribute name that is cached.
 const NAME_BYTES_MAX: usize = 64;
 
-/// What was asked of a node.
+/// A cacheable query about an inode.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Question {
-    /// May it be used in this way?
+    /// An access check with the given mask.
     Access(u32),
-    /// Is there an extended attribute of this name?
+    /// A lookup of the named extended attribute.
     Extended(Box<[u8]>),
 }
 
 impl Question {
-    /// The question that a request is, if it is one of these.
+    /// Returns the cacheable query that a FUSE request makes, if any.
     pub fn of(request: &Request<'_>) -> Option<Self> {
         match request.opcode {
             Opcode::Access => {
@@ -46,12 +48,12 @@ impl Question {
         }
     }
 
-    /// Whether it asks for writing.
+    /// Returns whether the query checks for write access.
     pub fn is_of_writing(&self) -> bool {
         matches!(self, Self::Access(mask) if mask & libc::W_OK as u32 != 0)
     }
 
-    /// Whether the answer, an errno or zero, is one that holds until home says otherwise.
+    /// Returns whether a result (an errno or zero) stays valid until home invalidates it.
     pub fn is_settled_by(&self, errno: i32) -> bool {
         match self {
             Self::Access(_) => matches!(errno, 0 | libc::EACCES),
@@ -60,19 +62,19 @@ impl Question {
     }
 }
 
-/// The answers.
+/// Cached results of access checks and extended attribute lookups, by inode.
 #[derive(Debug, Default)]
 pub struct Answers {
     of: HashMap<u64, Vec<(Question, i32)>>,
     changes: u64,
 }
 
-/// When a question was put to home.
+/// The value of the change counter when a query was sent to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Asked(u64);
 
 impl Answers {
-    /// What home has said: an errno, or zero.
+    /// Returns the cached result of a query: an errno, or zero for success.
     pub fn get(&self, node: u64, question: &Question) -> Option<i32> {
         let of = self.of.get(&node)?;
         of.iter()
@@ -80,14 +82,15 @@ impl Answers {
             .map(|(_, errno)| *errno)
     }
 
-    /// To be asked before a question goes to home.
+    /// Samples the change counter. Call before sending a query to home.
     pub fn now(&self) -> Asked {
         Asked(self.changes)
     }
 
-    /// Home has answered.
+    /// Caches home's reply to a query, unless it is transient or raced with a guest's change.
     pub fn learn(&mut self, node: u64, question: Question, errno: i32, asked: Asked) {
-        // What guests change meanwhile home tells others, and it may have looked before.
+        // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
+        // session's own changes.
         if asked != self.now() || !question.is_settled_by(errno) {
             return;
         }
@@ -101,13 +104,14 @@ impl Answers {
         }
     }
 
-    /// A guest changes something of a node, if that is what this request does: to be told when home is asked to, and when it has.
+    /// Invalidates the results that a guest's request may change. Call both when the request is sent and when
+    /// home replies.
     pub fn change_by(&mut self, opcode: Opcode, node: u64) {
         match opcode {
             Opcode::SetExtended | Opcode::RemoveExtended => {
                 self.of.remove(&node);
             }
-            // Whose it is and what its mode is has to do with who may use it; attributes that are not there do not come by it.
+            // Owner and mode affect access checks, but changing them creates no extended attributes.
             Opcode::SetAttributes => {
                 if let Some(of) = self.of.get_mut(&node) {
                     of.retain(|(question, _)| matches!(question, Question::Extended(_)));
@@ -118,12 +122,12 @@ impl Answers {
         self.changes += 1;
     }
 
-    /// What home has said of a node does not hold any more.
+    /// Invalidates the cached results of an inode.
     pub fn forget(&mut self, node: u64) {
         self.of.remove(&node);
     }
 
-    /// Nothing does.
+    /// Invalidates all cached results.
     pub fn forget_all(&mut self) {
         self.of.clear();
     }

@@ -1,34 +1,36 @@
-//! Attributes of which home says all changes: pure.
+//! Caches inode attributes for which home sends invalidations. Does no I/O.
 //!
-//! The kernel asks for attributes more often than they change: whenever it has read something, since that may have changed the time of
-//! access; of a directory, when a guest has made or removed something in it; of a file, when a guest has written to it. What home says
-//! of them holds in these cases as follows.
+//! The kernel requests attributes more often than they change: after any read, which may have changed the
+//! access time; for a directory, after a guest has created or removed an entry; for a file, after a guest has
+//! written to it. In these cases, cached attributes remain valid as follows.
 //!
-//! | [`Holds`] | until home tells a change, a guest makes one, or |
+//! | [`Holds`] | valid until home reports a change, a guest makes one, or |
 //! |---|---|
-//! | `UntilTold` | (nothing else: home says that no reading changes them, [`ATTRIBUTES_SETTLED`]) |
-//! | `UntilRead` | home is asked for contents |
-//! | `Size` | the same. A guest has written since: only the size is as it is said, of which this keeps account |
+//! | `UntilTold` | (no further condition: home guarantees that reads do not change them, [`ATTRIBUTES_SETTLED`]) |
+//! | `UntilRead` | a read is sent to home |
+//! | `Size` | (no further condition, but a guest has written since: only the size, which is tracked here, is accurate) |
 //!
-//! That is enough to read a file that is being written: the kernel asks each time whether the file is what its pages are of.
+//! The size suffices for reading a file that is being written, where the kernel revalidates its page cache on
+//! every read.
 //!
-//! What home says while a guest reads may be from before that: then only the size counts.
+//! Attributes that arrive during a guest's read may predate that read, so only their size is used.
 //!
-//! The reply to a guest's own change is followed by what the change left of each node it was about ([`afield_link::post_op`]). The session
-//! believes that of a node if no request of a guest that changes it was sent or answered between that request and its reply.
+//! The reply to a guest's own change carries the post-operation attributes of each affected inode
+//! ([`afield_link::post_op`]). The session accepts them unless another request that changes the inode was
+//! sent or answered between that request and its reply.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{ATTRIBUTES_SETTLED, Attributes};
 
-/// Most nodes. With more of them, all are forgotten.
+/// Maximum number of inodes with cached attributes. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
-/// For how long home's word is taken: it holds for an hour.
+/// Lifetime of cached attributes; shorter than the hour for which home guarantees them.
 const HOLDS: Duration = Duration::from_secs(50 * 60);
 
-/// How far attributes can be relied on.
+/// The validity of an inode's cached attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holds {
     UntilTold,
@@ -43,14 +45,15 @@ struct Known {
     since: Instant,
 }
 
-/// The attributes.
+/// The attribute cache, by inode.
 #[derive(Debug, Default)]
 pub struct Settled {
     of: HashMap<u64, Known>,
 }
 
 impl Settled {
-    /// Home has said what a node is; `lasting` if it says when that changes.
+    /// Caches attributes received from home if `lasting` (home reports their changes); otherwise drops the
+    /// inode's entry.
     pub fn learn(&mut self, node: u64, attributes: &Attributes, lasting: bool, now: Instant) {
         let Attributes { flags, .. } = *attributes;
         if !lasting {
@@ -81,20 +84,21 @@ impl Settled {
         self.of.insert(node, known);
     }
 
-    /// What a node is, if that is known.
+    /// Returns an inode's attributes if they are cached and fully valid.
     pub fn get(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
         let holds = known.holds != Holds::Size && now.saturating_duration_since(known.since) < HOLDS;
         holds.then_some(known.attributes)
     }
 
-    /// What the kernel has to know of a file to use its pages, if that is known: what has been said of it last, with its size as it is.
+    /// Returns attributes that suffice for the kernel to validate its page cache: the last ones received,
+    /// with the current size.
     pub fn of_pages(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
         (now.saturating_duration_since(known.since) < HOLDS).then_some(known.attributes)
     }
 
-    /// Home is asked for contents.
+    /// Records a read sent to home, dropping cached attributes whose access time it may change.
     pub fn read(&mut self, node: u64) {
         if let Some(Known {
             holds: Holds::UntilRead,
@@ -105,7 +109,8 @@ impl Settled {
         }
     }
 
-    /// A guest writes to a file, up to this place: to be told when home is asked to, and when it has.
+    /// Records a guest's write that ends at offset `end`. Call both when the request is sent and when home
+    /// replies.
     pub fn written(&mut self, node: u64, end: u64) {
         if let Some(known) = self.of.get_mut(&node) {
             known.holds = Holds::Size;
@@ -113,17 +118,18 @@ impl Settled {
         }
     }
 
-    /// This is what attributes are but for what the kernel at home makes of them, since a guest has set or read something: as [`written`](Self::written).
+    /// Caches attributes that may differ from home's because a guest has set attributes or read the file.
+    /// Only the size is trusted, as after [`written`](Self::written).
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
         self.insert(node, attributes, Holds::Size, now);
     }
 
-    /// A node is not as it was.
+    /// Invalidates the cached attributes of an inode.
     pub fn forget(&mut self, node: u64) {
         self.of.remove(&node);
     }
 
-    /// Nothing is.
+    /// Invalidates all cached attributes.
     pub fn forget_all(&mut self) {
         self.of.clear();
     }
@@ -167,7 +173,7 @@ mod tests {
         settled.forget(7);
         assert_eq!(settled.get(7, now), None);
         settled.learn(7, &SETTLED, true, now);
-        // Home does not say it again.
+        // This time home does not set `ATTRIBUTES_SETTLED`.
         settled.learn(7, &Attributes { flags: 0, ..SETTLED }, true, now);
         assert!(settled.get(7, now).is_some());
         settled.read(7);

@@ -1,9 +1,10 @@
-//! Nothing that comes from home after the news of a change is delivered before the node's kernel has taken the news.
+//! Holds back frames that follow an invalidation until the node's kernel has applied it.
 //!
-//! Telling it of names and contents waits for locks that guests' requests hold, which want their replies. So a thread of its own
-//! tells it ([`Barrier::run`]), and if that takes longer than it takes to do so when nobody is in the way, the gate closes: replies to file requests go on to the kernel,
-//! but those who get them do not reach user mode (the tracer stops them); all else waits in line. When the kernel has been told, what has
-//! waited is taken in order and everybody goes on.
+//! Invalidating names and pages blocks on kernel locks, which guests' requests may hold until they get their
+//! replies. A dedicated thread therefore notifies the kernel ([`Barrier::run`]). If it takes longer than an
+//! uncontended invalidation would, the gate closes: replies to file requests still reach the kernel, but the
+//! tracer stops their callers before they return to user mode, and all other frames are queued. Once the
+//! kernel has applied the invalidation, the queued frames are delivered in order and the guests resume.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -18,18 +19,18 @@ use super::kept::Notice;
 use crate::fs::lock;
 use crate::session::{Order, Shared};
 
-/// How long nothing at all is delivered before the gate closes.
+/// How long frame delivery blocks on an invalidation before the gate closes and frames are queued instead.
 const WAIT: Duration = Duration::from_micros(500);
 
-/// Most frames in line: more than home can have to say while nobody here says anything new.
+/// Maximum number of queued frames; more than home can send without new requests from this node.
 const WAITING_MAX: usize = 1 << 16;
 
-/// What is delivered.
+/// Controls frame delivery: queues frames from home while an invalidation is in progress.
 #[derive(Debug, Default)]
 pub struct Gate {
     closed: bool,
     waiting: VecDeque<Frame>,
-    /// What the kernel is to be told before the gate opens.
+    /// Further invalidations to apply before the gate opens.
     more: Vec<Notice>,
 }
 
@@ -39,10 +40,10 @@ impl Gate {
         self.closed
     }
 
-    /// A frame is taken later.
+    /// Queues a frame for delivery when the gate opens.
     ///
     /// # Errors
-    /// There are too many.
+    /// Fails if the queue is full.
     pub fn keep(&mut self, frame: Frame) -> Result<(), LinkError> {
         if self.waiting.len() >= WAITING_MAX {
             return Err(WireError::Malformed("number of frames").into());
@@ -51,24 +52,24 @@ impl Gate {
         Ok(())
     }
 
-    /// The kernel is to be told of this, too, before the gate opens.
+    /// Adds invalidations that must be applied before the gate opens.
     pub fn tell_more(&mut self, notices: Vec<Notice>) {
         self.more.extend(notices);
     }
 
-    /// What it is to be told.
+    /// Takes the invalidations that were added while the gate was closed.
     pub fn take_more(&mut self) -> Vec<Notice> {
         std::mem::take(&mut self.more)
     }
 
-    /// The next frame in line. With none left the gate is open.
+    /// Dequeues the next frame, or opens the gate if the queue is empty.
     pub fn next_frame(&mut self) -> Option<Frame> {
         let next = self.waiting.pop_front();
         self.closed = next.is_some();
         next
     }
 
-    /// Closes it: [`Barrier::apply`] opens it again.
+    /// Closes the gate until the invalidations submitted with [`Barrier::apply`] have completed.
     pub fn close(&mut self) {
         self.closed = true;
     }
@@ -76,13 +77,13 @@ impl Gate {
 
 #[derive(Debug, Default)]
 struct Progress {
-    /// The last work has been done.
+    /// The last batch of invalidations has been applied.
     done: bool,
-    /// Nobody waits for that: the gate is to be opened then.
+    /// The submitter has stopped waiting, so the gate must be reopened on completion.
     left: bool,
 }
 
-/// Orders what is delivered after what the kernel is told.
+/// Orders frame delivery after the kernel invalidations that precede it.
 #[derive(Debug)]
 pub struct Barrier {
     gate: Mutex<Gate>,
@@ -106,13 +107,16 @@ impl Default for Barrier {
 }
 
 impl Barrier {
-    /// The gate. Whoever delivers frames holds it while he does.
+    /// Locks the gate. A thread must hold this lock while it delivers frames.
     pub fn gate(&self) -> MutexGuard<'_, Gate> {
         lock(&self.gate)
     }
 
-    /// Has the kernel told of changes. False if that takes its time: the gate must be closed then. With `waits` false it is not
-    /// waited for at all. Only whoever holds the gate may ask, and only while it is open or all that it was closed for is done.
+    /// Submits invalidations to the notifier thread and, if `waits`, waits briefly for them. Returns false if
+    /// they have not completed; the caller must then close the gate.
+    ///
+    /// The caller must hold the gate's lock. The gate must be open, or all invalidations that it was closed
+    /// for must have completed.
     #[must_use]
     pub fn apply(&self, notices: Vec<Notice>, waits: bool) -> bool {
         *lock(&self.progress) = Progress {
@@ -140,8 +144,8 @@ impl Barrier {
         true
     }
 
-    /// Tells the kernel, by `tell`, whatever there is to tell as long as the session lasts. `open` is called when a gate that was
-    /// closed is to be opened.
+    /// Runs the notifier thread for the lifetime of the session. Calls `tell` for each invalidation, and
+    /// `open` when a closed gate is to be reopened.
     pub fn run(&self, mut tell: impl FnMut(Notice), mut open: impl FnMut()) {
         let Some(works) = lock(&self.works).take() else {
             return;
@@ -162,7 +166,7 @@ impl Barrier {
     }
 }
 
-/// Has the kernel told of changes, in the reader's turn.
+/// Applies invalidations to the kernel in link order, closing the gate if they do not complete promptly.
 pub fn tell_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Notice>, at_once: bool) {
     if at_once {
         shared.files.tell_at_once(&mut notices);
@@ -179,7 +183,7 @@ pub fn tell_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Notice>, a
     }
 }
 
-/// Has the kernel read anew what it has of these files.
+/// Invalidates the kernel's cached pages of the given files.
 pub fn forget_pages(shared: &Shared, nodes: Vec<u64>) {
     if nodes.is_empty() {
         return;
@@ -188,7 +192,7 @@ pub fn forget_pages(shared: &Shared, nodes: Vec<u64>) {
     tell_kernel(shared, &mut gate, forget_contents(nodes), true);
 }
 
-/// The notices by which the kernel reads these files anew.
+/// Builds the invalidations that drop the kernel's cached pages of the given files.
 pub fn forget_contents(nodes: Vec<u64>) -> Vec<Notice> {
     let notice = |node| Notice::Contents {
         node,
@@ -250,7 +254,8 @@ mod tests {
         let mut gate = barrier.gate();
         assert!(gate.next_frame().is_some() && gate.is_closed());
         assert!(gate.next_frame().is_none() && !gate.is_closed());
-        // In time: nobody is told. What is released already does not wait.
+        // A batch that completes in time does not call `open`. With the sender dropped, `tell` no longer
+        // blocks.
         drop(release);
         while !barrier.apply(name(), true) {
             opens.recv().unwrap();

@@ -1,4 +1,4 @@
-//! What a request means for what is kept, and what its reply tells the kernel to keep.
+//! Classifies requests by their effect on the caches, and records what their replies let the kernel cache.
 
 use afield_abi::fuse::{
     ATTRIBUTES_SETTLED, Attributes, CreateRequest, DirectoryEntryPlus, EntryReply, LinkRequest,
@@ -14,13 +14,13 @@ use super::setting;
 use super::state::State;
 use crate::fs::{OWN, Request, dev};
 
-/// What the reply to a request means for what is kept.
+/// The effect that the reply to a request has on the caches.
 #[derive(Debug)]
 pub(super) enum Means {
     Nothing,
-    /// A node has this name (if it is given).
+    /// The reply carries an inode with the given name, if it has a name.
     Entry(Option<Box<[u8]>>),
-    /// It has it no more.
+    /// The given name has been removed.
     Removed(Box<[u8]>),
     Moved {
         old: Box<[u8]>,
@@ -33,17 +33,17 @@ pub(super) enum Means {
     Attributes,
     Statx,
     Opened(Contents),
-    /// Somebody may now do other things with the node, which is somebody else's if it is `given`.
+    /// The inode's permissions may have changed; `given` is set if the request sets its owner or group.
     Rights {
         given: bool,
     },
-    /// It is the answer to this.
+    /// The reply answers the given cacheable query.
     Answer(Question, Asked),
-    /// Home has closed something.
+    /// Home has closed an open file at the session's own request.
     Closed,
-    /// An open file may rest at home, or not.
+    /// The reply says whether home has suspended the given idle file handle.
     Rested(u64),
-    /// An open file for locks on this one.
+    /// The reply carries an unshared home handle for the given local handle, as needed for locks.
     Own(u64, Way),
 }
 
@@ -128,7 +128,8 @@ pub(super) fn means(request: &Request<'_>) -> Means {
     }
 }
 
-/// The kernel gets an entry, on which it is not to rely where it is `passing`.
+/// Records a directory entry that is passed to the kernel. If `passing` (the reply overtakes an
+/// invalidation), makes the entry uncacheable.
 pub(super) fn note_entry(
     kept: &mut Kept,
     directory: u64,
@@ -141,7 +142,7 @@ pub(super) fn note_entry(
     }
     let Attributes { mode, .. } = entry.attributes;
     entry.attributes.flags &= !ATTRIBUTES_SETTLED;
-    // The kernel would open these by itself.
+    // If it cached FIFOs and devices, the kernel would open them itself.
     let special = entry.node != 0 && dev::is_special(mode);
     if passing || special {
         (entry.entry_valid, entry.entry_valid_nanoseconds) = (0, 0);
@@ -158,7 +159,8 @@ pub(super) fn note_entry(
     }
 }
 
-/// The kernel gets entries with what they are, as of this number of changes.
+/// Records the entries and attributes in a `READDIRPLUS` reply. `changes` is the change counter at the time
+/// of the request.
 pub(super) fn note_listing(
     state: &mut State,
     (directory, connection): (u64, usize),
@@ -169,7 +171,7 @@ pub(super) fn note_listing(
     while let Ok((mut record, after)) = DirectoryEntryPlus::read_from_prefix(rest) {
         let length = record.directory.name_length as usize;
         let Some(name) = after.get(..length) else { return };
-        // Without a node it says nothing but the name.
+        // An entry with inode ID zero carries only a name.
         if let EntryReply {
             node: node @ 1..,
             attributes_valid,

@@ -1,8 +1,8 @@
-//! What the node's kernel keeps of home's tree, as far as it has to be told when that changes: which nodes it knows, and what
-//! names mean to it.
+//! Tracks which inodes and directory entries of home's tree the node's kernel caches, so that they can be
+//! invalidated.
 //!
-//! It may be said to keep more than it does, never less. Nodes are there until it forgets them; a name that has a node goes
-//! with the last of its directory, at the latest.
+//! The record may overstate the kernel's cache but never understates it. An inode is tracked until the kernel
+//! forgets it; a directory entry is dropped with its parent directory at the latest.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,34 +12,38 @@ use afield_link::invalidation::{Change, Now};
 use crate::fs::HANDLE;
 use crate::fs::connections::ConnectionSet;
 
-/// Most names that the kernel is allowed to rely on. Further ones it asks for each time.
+/// Maximum number of directory entries that the kernel may cache. Further names are looked up on every use.
 const NAMES_MAX: usize = 1 << 20;
 
-/// Most directories in which a node is known to have been found. With more of them, all of a node's places are doubtful.
+/// Maximum number of parent directories tracked per inode. Beyond this, every directory counts as a possible
+/// parent.
 const PLACES_MAX: usize = 8;
 
-/// Most names of a directory that are searched for another one of the same node.
+/// Maximum number of entries in a directory that is scanned for a second name of the same inode.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
-/// Something that the kernel has to be told.
+/// An invalidation to apply to the node's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// A node's attributes are not to be relied on. `places`: directories whose lookups may be bringing it just now.
+    /// Invalidates an inode's attributes. `places` lists the directories in which a concurrent lookup may be
+    /// instantiating the inode.
     Attributes { node: u64, places: Vec<u64> },
-    /// Nor its contents.
+    /// Invalidates an inode's attributes and cached pages.
     Contents { node: u64, places: Vec<u64> },
-    /// Nor a directory's attributes and listing.
+    /// Invalidates a directory's attributes and cached listing.
     Listing { node: u64, places: Vec<u64> },
-    /// Nor a name.
+    /// Invalidates a directory entry.
     Name { directory: u64, name: Box<[u8]> },
-    /// Nor a name which mounts are on or below, and which is not to be given up before it means something else.
+    /// Expires a directory entry with a mount on or below it. The entry must not be dropped unless it
+    /// resolves differently.
     Anchor { directory: u64, name: Box<[u8]> },
-    /// This is what a file is now. Only an answer tells the kernel that, so it is made to ask.
+    /// Supplies a file's current attributes. The kernel accepts attributes only in a reply, so a lookup is
+    /// triggered.
     Look { node: u64, attributes: Attributes },
 }
 
 impl Notice {
-    /// The node that the kernel has to know for it to matter.
+    /// Returns the inode that the kernel must have cached for this invalidation to have an effect.
     pub fn node(&self) -> u64 {
         match self {
             Self::Attributes { node, .. }
@@ -51,92 +55,94 @@ impl Notice {
     }
 }
 
-/// A node of home's.
+/// The tracked state of an inode in home's tree.
 #[derive(Debug, Default)]
 struct Node {
-    /// How often the kernel has been told of it, and has not forgotten it.
+    /// The kernel's FUSE lookup count for the inode.
     lookups: u64,
-    /// How many of these home does not know of.
+    /// The part of `lookups` that the session answered itself, which home does not count.
     own_lookups: u64,
-    /// What the kernel takes for a file's length.
+    /// Whether the kernel's cached file size is current.
     length: Length,
-    /// Directories in which it was found.
+    /// The directories in which the inode was looked up.
     places: Vec<u64>,
-    /// What may be kept of its contents.
+    /// The kind of contents that the kernel may have cached for the inode.
     contents: Contents,
-    /// It stays what home says it is until home says otherwise.
+    /// Home sends an invalidation when the inode changes.
     lasting: bool,
-    /// The connections by which the kernel has been told of it.
+    /// The FUSE connections on which the kernel has received the inode.
     connections: ConnectionSet,
 }
 
-/// What the kernel takes for a file's length, as seen from the last time at which it was told of a change.
+/// The state of the kernel's cached file size, relative to the last invalidation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Length {
-    /// What it was then, or has become since.
+    /// The cached size is at least as recent as the last invalidation.
     #[default]
     Right,
-    /// What it was before the change that it is being told of.
+    /// The cached size predates only the invalidation in progress.
     Changed,
-    /// What it may have been before.
+    /// The cached size may predate an earlier invalidation.
     Doubtful,
 }
 
-/// What the kernel may keep of a node's contents.
+/// The kind of contents that the kernel may have cached for an inode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Contents {
-    /// It has not been opened.
+    /// No contents: the inode has not been opened.
     #[default]
     Nothing,
     /// Pages of a file.
     Pages,
     /// A directory's listing.
     Listing,
-    /// Where a link leads.
+    /// A symbolic link's target.
     Target,
 }
 
-/// A directory in which names are relied on.
+/// A directory in which the kernel caches entries.
 #[derive(Debug, Default)]
 struct Directory {
-    /// Names, and the nodes they mean; zero for none.
+    /// The inode of each cached name; zero for a negative entry.
     names: HashMap<Box<[u8]>, u64>,
 }
 
-/// The bookkeeping.
+/// The record of the inodes and directory entries that the kernel caches.
 #[derive(Debug, Default)]
 pub struct Kept {
     nodes: HashMap<u64, Node>,
     directories: HashMap<u64, Directory>,
-    /// Names in all directories.
+    /// Total number of cached entries in all directories.
     count: usize,
-    /// Names on the way to what the world has mounted: given up, they would take the mounts with them.
+    /// Entries on the paths to the sandbox's mount points. Dropping such an entry would detach the mounts
+    /// below it.
     anchored: HashSet<(u64, Box<[u8]>)>,
-    /// The kernel can ask for a name again without giving it up. If it cannot, it always asks for those.
+    /// The kernel can expire an entry without dropping it. Otherwise, entries on paths to mount points are
+    /// never cached.
     expires: bool,
-    /// Nodes whose contents have changed, until [`Self::looks`] is asked.
+    /// Inodes whose contents have changed since the last call to [`Self::looks`].
     changed: Vec<u64>,
 }
 
 impl Kept {
-    /// What the world has mounted is, or is below, this name.
+    /// Records that the sandbox has a mount on or below this directory entry.
     pub fn anchor(&mut self, directory: u64, name: &[u8]) {
         self.anchored.insert((directory, name.into()));
     }
 
-    /// The kernel can ask for a name again without giving it up.
+    /// Records that the kernel can expire a directory entry without dropping it.
     pub fn set_expires(&mut self) {
         self.expires = true;
     }
 
-    /// The kernel is told of a node by this connection.
+    /// Records that the kernel receives an inode on the given FUSE connection.
     pub fn reach(&mut self, node: u64, connection: usize) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.connections.add(connection);
         }
     }
 
-    /// The connections by which the kernel may know a node.
+    /// Returns the FUSE connections on which the kernel may have cached an inode.
     pub fn connections(&self, node: u64) -> ConnectionSet {
         match self.nodes.get(&node) {
             _ if node == ROOT_NODE || node & HANDLE != 0 => ConnectionSet::ROOT,
@@ -145,7 +151,8 @@ impl Kept {
         }
     }
 
-    /// The kernel is told of a node: in this directory, if it is told where; `lasting` if it may rely on what it is told.
+    /// Increments an inode's lookup count and records its parent `directory`, if given. `lasting` means that
+    /// the kernel may cache its attributes.
     pub fn count(&mut self, node: u64, directory: Option<u64>, lasting: bool) {
         let known = self.nodes.entry(node).or_default();
         known.lookups += 1;
@@ -158,7 +165,8 @@ impl Kept {
         }
     }
 
-    /// The kernel is told of a node once more by this connection, of which home does not know. False if it does not know the node.
+    /// Counts a lookup that the session answers on `connection` without involving home. Returns false if the
+    /// kernel does not know the inode.
     pub fn count_own(&mut self, node: u64, connection: usize) -> bool {
         let Some(known) = self.nodes.get_mut(&node) else {
             return false;
@@ -169,7 +177,8 @@ impl Kept {
         true
     }
 
-    /// The kernel wants to rely on a name, which means this node (zero: nothing). False: it must not.
+    /// Records that the kernel will cache `name` as `node` (zero for a negative entry). Returns false if the
+    /// entry must not be cached.
     #[must_use]
     pub fn rely(&mut self, directory: u64, name: &[u8], node: u64) -> bool {
         if self.count >= NAMES_MAX || !self.expires && self.is_anchored(directory, name) {
@@ -189,7 +198,7 @@ impl Kept {
         self.anchored.contains(&(directory, name.into()))
     }
 
-    /// That a name is not to be relied on any more.
+    /// Builds the invalidation for a directory entry.
     fn notice(&self, directory: u64, name: Box<[u8]>) -> Notice {
         match self.is_anchored(directory, &name) {
             true => Notice::Anchor { directory, name },
@@ -197,13 +206,15 @@ impl Kept {
         }
     }
 
-    /// The node that the kernel takes a name for, if it relies on it; zero if it takes it for nothing.
+    /// Returns the inode that the kernel has cached for a name, or zero for a negative entry.
     pub fn meaning(&self, directory: u64, name: &[u8]) -> Option<u64> {
         self.directories.get(&directory)?.names.get(name).copied()
     }
 
-    /// The directory to which names lead that are relied on, none of them `..`, from another one. `way` ends with a slash, if there is anything in it:
-    /// what is found there is a directory, or nobody looks for anything in it.
+    /// Resolves the path `way` from directory `from` using only cached entries. Fails on `..`.
+    ///
+    /// `way` is empty or ends with a slash, so the result is either a directory or an inode in which no
+    /// lookup will be made.
     pub fn follow(&self, from: u64, way: &[u8]) -> Option<u64> {
         let mut names = way
             .split(|byte| *byte == b'/')
@@ -214,7 +225,8 @@ impl Kept {
         })
     }
 
-    /// Whether a path leads to a node by names that are relied on, none of them being one of several for its node.
+    /// Returns whether an absolute path resolves to `node` through cached entries, each of which is the only
+    /// known name of its inode.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let Some(names) = path.strip_prefix(b"/") else {
             return false;
@@ -244,7 +256,7 @@ impl Kept {
         at == node
     }
 
-    /// A directory and a name in it that the kernel takes for a node.
+    /// Returns a parent directory and a name under which the kernel has cached an inode.
     pub fn place_of(&self, node: u64) -> Option<(u64, Box<[u8]>)> {
         self.places(node).into_iter().find_map(|place| {
             let names = &self.directories.get(&place)?.names;
@@ -253,7 +265,7 @@ impl Kept {
         })
     }
 
-    /// A name has been removed by a guest: the kernel asks for it again.
+    /// Records that a guest has removed a name, which the kernel therefore no longer caches.
     pub fn removed(&mut self, directory: u64, name: &[u8]) {
         if let Some(known) = self.directories.get_mut(&directory)
             && known.names.remove(name).is_some()
@@ -262,7 +274,7 @@ impl Kept {
         }
     }
 
-    /// A guest has moved a name, on which the kernel relies as much as before.
+    /// Records a rename by a guest. The kernel's cached entry stays valid under the new name.
     pub fn moved(&mut self, (from, old): (u64, &[u8]), (to, new): (u64, &[u8]), exchanged: bool) {
         let moved = self.meaning(from, old);
         let replaced = self.meaning(to, new);
@@ -272,7 +284,7 @@ impl Kept {
         }
         for (directory, name, node) in [(to, new, moved), (from, old, replaced.filter(|_| exchanged))] {
             let Some(node) = node else { continue };
-            // At the limit it is one more: the kernel has it already.
+            // This may exceed `NAMES_MAX`, because the kernel already has the entry.
             let names = &mut self.directories.entry(directory).or_default().names;
             if names.insert(name.into(), node).is_none() {
                 self.count += 1;
@@ -286,31 +298,33 @@ impl Kept {
         }
     }
 
-    /// A node has been opened, so that such contents of it may be there.
+    /// Records that an inode has been opened, so that the kernel may cache the given kind of contents.
     pub fn opened(&mut self, node: u64, contents: Contents) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.contents = contents;
         }
     }
 
-    /// Home has said what the node is now; `lasting` if that can be relied on.
+    /// Records whether the attributes just received for an inode stay valid until home invalidates them
+    /// (`lasting`).
     pub fn looked_at(&mut self, node: u64, lasting: bool) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.lasting = lasting;
         }
     }
 
-    /// True if the kernel knows the node.
+    /// Returns whether the kernel holds a lookup reference to the inode.
     pub fn is_known(&self, node: u64) -> bool {
         self.nodes.contains_key(&node)
     }
 
-    /// True if home says when the node changes.
+    /// Returns whether home sends an invalidation when the inode changes.
     pub fn is_lasting(&self, node: u64) -> bool {
         self.nodes.get(&node).is_some_and(|known| known.lasting)
     }
 
-    /// The kernel has forgotten a node so many times. Whether it does not know it any more, and of how many of these home knows.
+    /// Subtracts `lookups` from an inode's lookup count. Returns whether the count has reached zero, and how
+    /// many of these lookups home had counted.
     pub fn forget(&mut self, node: u64, lookups: u64) -> (bool, u64) {
         let Some(known) = self.nodes.get_mut(&node) else {
             return (false, lookups);
@@ -323,7 +337,7 @@ impl Kept {
             return (false, lookups);
         }
         let gone = self.nodes.remove(&node);
-        // Whatever has no inode has no name that is relied on, and a directory without one no entries.
+        // An evicted inode has no cached names, and an evicted directory has no cached entries.
         for place in gone.into_iter().flat_map(|gone| gone.places) {
             if let Some(directory) = self.directories.get_mut(&place) {
                 let before = directory.names.len();
@@ -339,7 +353,7 @@ impl Kept {
         (true, lookups)
     }
 
-    /// Names that are relied on, and nodes that are known.
+    /// Returns the numbers of cached directory entries and inodes.
     pub fn counts(&self) -> (usize, usize) {
         (self.count, self.nodes.len())
     }
@@ -352,7 +366,7 @@ impl Kept {
         }
     }
 
-    /// Nothing is relied on in a directory any more: what the kernel has to be told.
+    /// Drops all cached entries of a directory and appends their invalidations to `notices`.
     pub fn drop_names(&mut self, node: u64, notices: &mut Vec<Notice>) {
         if let Some(directory) = self.directories.remove(&node) {
             self.count -= directory.names.len();
@@ -368,14 +382,16 @@ impl Kept {
         if !self.knows(node) {
             return;
         }
-        // It may have been its last: home says so of what it is asked for again.
+        // This may be the last invalidation that home sends for the inode; the next reply says whether it is
+        // still watched.
         self.looked_at(node, false);
         let places = self.places(node);
         let kept = match self.nodes.get(&node) {
-            // It cannot lead elsewhere. But where home's kernel does not say when it was made, it may be another one with its number.
+            // A link's target is immutable. But where home's kernel reports no birth time, this may be a new
+            // link with the same inode number.
             Some(known) if contents || known.contents == Contents::Target => known.contents,
             _ if !contents => Contents::Nothing,
-            // The root.
+            // The root directory, which is not in `nodes`.
             _ => Contents::Listing,
         };
         if contents && let Some(known) = self.nodes.get_mut(&node) {
@@ -391,11 +407,12 @@ impl Kept {
         });
     }
 
-    /// All that has changed is known ([`Self::changed`]), and what some of the files are now: which of these the kernel has to look at before it is told
-    /// of the changes, and which after it.
+    /// Returns the revalidations to run before and after a batch of invalidations. Call once all changes have
+    /// been passed to [`Self::changed`]; `now` holds the current attributes of some of the files.
     ///
-    /// After it, so that it knows how long a file is before anybody can have heard that this has changed. Before, if it may not know it from
-    /// an earlier change: whoever is about to learn it will not any more.
+    /// Revalidating afterwards gives the kernel a file's size before any guest can learn of the change.
+    /// Revalidating beforehand is needed if the size may be stale from an earlier change, because the
+    /// invalidation makes the kernel discard attribute replies in flight.
     pub fn looks(&mut self, now: Vec<Now>) -> (Vec<Notice>, Vec<Notice>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for Now { node, attributes } in now {
@@ -420,7 +437,7 @@ impl Kept {
         (before, after)
     }
 
-    /// Something has changed at home: what the kernel has to be told.
+    /// Applies a change reported by home and appends the resulting kernel invalidations to `notices`.
     pub fn changed(&mut self, change: Change<'_>, notices: &mut Vec<Notice>) {
         match change {
             Change::Everything => {
@@ -442,7 +459,7 @@ impl Kept {
                 self.node_changed(directory, true, notices);
             }
             Change::Attributes { node } => {
-                // Who may search a directory is one of them.
+                // A directory's attributes include its search permission.
                 self.drop_names(node, notices);
                 self.node_changed(node, false, notices);
             }
@@ -482,7 +499,7 @@ mod tests {
         assert!(changed(&mut kept, change).is_empty());
         kept.count(7, Some(ROOT_NODE), true);
         kept.opened(7, Contents::Listing);
-        // The listing is no longer what it was, whether or not the name is known.
+        // The listing is invalidated whether or not the name is cached.
         let listing = Notice::Listing {
             node: 7,
             places: vec![ROOT_NODE],
@@ -523,7 +540,7 @@ mod tests {
         let mut kept = Kept::default();
         kept.count(5, Some(ROOT_NODE), true);
         kept.anchor(ROOT_NODE, b"mnt");
-        // Not every kernel can ask again.
+        // Not every kernel can expire an entry without dropping it.
         assert!(!kept.rely(ROOT_NODE, b"mnt", 5));
         kept.set_expires();
         assert!(kept.rely(ROOT_NODE, b"mnt", 5));
@@ -537,7 +554,7 @@ mod tests {
             name: name.into(),
         };
         assert_eq!(changed(&mut kept, change)[0], anchor(b"mnt"));
-        // Moved, it takes them along.
+        // A renamed entry keeps its mounts.
         assert!(kept.rely(ROOT_NODE, b"mnt", 5));
         kept.moved((ROOT_NODE, b"mnt"), (ROOT_NODE, b"other"), false);
         let change = Change::Attributes { node: ROOT_NODE };
@@ -553,7 +570,7 @@ mod tests {
         kept.count(5, Some(ROOT_NODE), true);
         kept.reach(5, 0);
         assert_eq!(kept.connections(5), ConnectionSet::ROOT);
-        // A place where something is mounted is known by two.
+        // A mount point is known on two connections.
         kept.count(5, None, true);
         kept.reach(5, 3);
         assert_eq!(kept.forget(5, 1), (false, 1));
@@ -614,7 +631,7 @@ mod tests {
         assert!(notices.contains(&name(ROOT_NODE, b"etc")));
         assert!(!notices.contains(&name(ROOT_NODE, b"dev")));
         assert_eq!(notices.len(), 4);
-        // A directory that may be searched by others now.
+        // The directory's search permission may have changed.
         assert!(kept.rely(5, b"hosts", 0));
         let notices = changed(&mut kept, Change::Attributes { node: 5 });
         assert_eq!(notices[0], name(5, b"hosts"));
@@ -637,19 +654,19 @@ mod tests {
             vec![Notice::Look { node, attributes }]
         };
         let none = Vec::new;
-        // How long it is the kernel knows.
+        // An attribute change leaves the kernel's cached size valid.
         changed(&mut kept, Change::Attributes { node: 5 });
         assert_eq!(kept.looks(now(1)), (none(), none()));
         changed(&mut kept, Change::Contents { node: 5 });
         assert_eq!(kept.looks(now(2)), (none(), look(2)));
-        // Home has not said what it is: so the next time the kernel has to know it first.
+        // Home sent no attributes, so the next invalidation must be preceded by a revalidation.
         changed(&mut kept, Change::Contents { node: 5 });
         assert_eq!(kept.looks(Vec::new()), (none(), none()));
         changed(&mut kept, Change::Attributes { node: 5 });
         assert_eq!(kept.looks(now(3)), (look(3), look(3)));
         changed(&mut kept, Change::Attributes { node: 5 });
         assert_eq!(kept.looks(now(3)), (none(), none()));
-        // Home does not know of the looks, nor that they are forgotten.
+        // Home counts neither revalidation lookups nor their forgets.
         assert!(kept.count_own(5, 0) && kept.count_own(5, 0) && !kept.count_own(6, 0));
         assert_eq!(kept.forget(5, 1), (false, 0));
         assert_eq!(kept.forget(5, 2), (true, 1));

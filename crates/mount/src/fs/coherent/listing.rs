@@ -1,4 +1,4 @@
-//! All names in a directory, as home has told them before anybody asked: pure.
+//! A complete directory listing prefetched from home. Does no I/O.
 
 use std::collections::HashMap;
 
@@ -8,42 +8,44 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::fs::{OWN, dev};
 
-/// Longest name that Linux has.
+/// Maximum length of a file name on Linux.
 const NAME_BYTES_MAX: usize = 255;
 
 #[derive(Debug)]
 struct Entry {
-    /// With node zero, the name is all that is known, or what it is has been given.
+    /// The FUSE entry. Its inode ID is zero if only the name is known or the inode has already been passed to
+    /// the kernel.
     record: DirectoryEntryPlus,
     name: Box<[u8]>,
 }
 
-/// A listing.
+/// A complete prefetched directory listing.
 #[derive(Debug)]
 pub struct Listing {
     entries: Vec<Entry>,
     names: HashMap<Box<[u8]>, usize>,
-    /// Entries have attributes where they can have any.
+    /// The entries include attributes where possible.
     full: bool,
-    /// A name has come to mean something else: what all others mean is known, but not what there is in which order.
+    /// An entry has changed. The listing can still answer lookups of other names, but no longer `readdir`.
     changed: bool,
     bytes: usize,
 }
 
 impl Listing {
-    /// Of a directory in which there is no name.
+    /// Creates the listing of an empty directory.
     pub fn nothing() -> Self {
         Self {
             entries: Vec::new(),
             names: HashMap::new(),
             full: true,
-            // It has two names all the same, of which nobody has said anything.
+            // Unusable for `readdir`: home has not sent the `.` and `..` entries.
             changed: true,
             bytes: 0,
         }
     }
 
-    /// Takes entries apart: with (`full`) or without nodes. `None` if they are not what home may say.
+    /// Parses directory entries, which include inodes and attributes if `full`. Returns `None` if they are
+    /// invalid.
     pub fn parse(mut rest: &[u8], full: bool) -> Option<Self> {
         let mut listing = Self {
             full,
@@ -91,20 +93,22 @@ impl Listing {
         Some(listing)
     }
 
-    /// Bytes that it takes, about.
+    /// Returns the listing's approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Nodes that nobody has been given, once for each lookup.
+    /// Returns the inodes not yet passed to the kernel, once per lookup reference.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         let nodes = self.entries.iter().map(|entry| entry.record.entry.node);
         nodes.filter(|node| *node != 0)
     }
 
-    /// What a name is: an entry, which counts as given, perhaps of nothing. `None` if that is not known.
+    /// Answers a lookup with a positive or negative entry, transferring its lookup reference to the caller.
+    /// Returns `None` if the answer is unknown.
     pub fn take(&mut self, name: &[u8]) -> Option<EntryReply> {
-        // A name that is too long is not just missing. How long it may be, home's file system says.
+        // An overlong name fails with a different error than a missing one, and the limit depends on home's
+        // file system.
         const SURE_BYTES_MAX: usize = 143;
         if matches!(name, b"." | b"..") || name.len() > SURE_BYTES_MAX {
             return None;
@@ -119,7 +123,7 @@ impl Listing {
         (entry.node != 0).then(|| std::mem::take(entry))
     }
 
-    /// A node is not as it was: what was said of it goes. How often it is to be given back.
+    /// Invalidates all entries of an inode. Returns the number of lookup references to release.
     pub fn doubt(&mut self, node: u64) -> usize {
         let mut count = 0;
         for entry in &mut self.entries {
@@ -131,7 +135,8 @@ impl Listing {
         count
     }
 
-    /// A name is not what it was, and perhaps there where it was not. The node to be given back, if there is one.
+    /// Invalidates a name, which may be newly created. Returns the inode whose lookup reference must be
+    /// released, if any.
     pub fn doubt_name(&mut self, name: &[u8]) -> Option<u64> {
         self.changed = true;
         let Some(at) = self.names.get(name) else {
@@ -146,7 +151,9 @@ impl Listing {
         (entry.node != 0).then_some(entry.node)
     }
 
-    /// What a listing gives from a cookie on, at most `size` bytes, with (`plus`) or without nodes, and which nodes count as given. `None` if it cannot say.
+    /// Builds a `readdir` reply of at most `size` bytes from cookie `offset`, with attributes if `plus`. Also
+    /// returns the inodes whose lookup references pass to the caller. Returns `None` if the listing cannot
+    /// answer the request.
     pub fn give(&mut self, offset: u64, size: usize, plus: bool) -> Option<(Vec<u8>, Vec<u64>)> {
         if plus && !self.full || self.changed {
             return None;
@@ -166,7 +173,7 @@ impl Listing {
         for entry in &mut self.entries[start..] {
             let bytes = entry_bytes(head, entry.name.len());
             if body.len() + bytes > size {
-                // Nothing at all would be taken for the end.
+                // An empty reply would signal the end of the directory.
                 return (!body.is_empty()).then_some((body, given));
             }
             let end = body.len() + bytes;
@@ -187,7 +194,7 @@ impl Listing {
 pub(super) mod tests {
     use super::*;
 
-    /// Entries as home says them, with these nodes.
+    /// Encodes pairs of name and inode as home would send them.
     pub fn said(entries: &[(&str, u64)]) -> Vec<u8> {
         let mut body = Vec::new();
         for (number, (name, node)) in entries.iter().enumerate() {
@@ -219,7 +226,7 @@ pub(super) mod tests {
         let body = said(&[(".", 0), ("a", 7), ("fifo", 0), ("b", 8)]);
         let mut listing = Listing::parse(&body, true).unwrap();
         assert_eq!(listing.take(b"a").map(|entry| entry.node), Some(7));
-        // Given already, and never known.
+        // `a` has already been taken, and `fifo` never had attributes.
         assert_eq!((listing.take(b"a"), listing.take(b"fifo")), (None, None));
         assert_eq!((listing.take(b"."), listing.take(b"..")), (None, None));
         let nothing = listing.take(b"c").unwrap();

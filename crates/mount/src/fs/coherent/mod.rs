@@ -1,31 +1,33 @@
-//! What the node keeps of home's tree, and how it stays true.
+//! Keeps the node's caches of home's file tree coherent.
 //!
-//! The node's kernel keeps names, attributes, contents and listings for as long as home says: until further notice. What changes at home,
-//! home says ahead of anything by which a guest could learn that it has changed ([`afield_link::invalidation`]), and nothing that
-//! comes later is delivered before the kernel has been told ([`barrier`]).
+//! The node's kernel caches names, attributes, contents and listings until home invalidates them. Home sends
+//! each invalidation before any frame from which a guest could learn of the change
+//! ([`afield_link::invalidation`]), and no later frame is delivered until the kernel has applied it
+//! ([`barrier`]).
 //!
-//! The kernel asks even for what it could know when a file is opened or closed and when a link is read. The session answers such requests by
-//! itself as long as what home has said before holds ([`opens`], [`answers`]).
+//! Regardless of its caches, the kernel sends a request when a file is opened or closed and when a symbolic
+//! link is read. The session answers such requests locally while home's earlier replies remain valid
+//! ([`opens`], [`answers`]).
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | [`kept`] | what the kernel knows; pure |
-//! | [`opens`] | open files that home does not have to be asked for; pure |
-//! | [`answers`] | what home does not have to be asked again of a node; pure |
-//! | `attributes` | what home does not have to be asked for again after reading; pure |
-//! | `drafts` | what guests have written to small files; pure |
-//! | [`prefetch`] | what home has answered before it was asked; pure |
-//! | `listing` | all names in a directory; pure |
-//! | `touched` | what of that a guest changes; pure |
-//! | `status` | when files were made; pure |
-//! | `state` | all of these together, and since when guests have changed something |
-//! | `means` | what a request means for them |
-//! | `numbers` | home's numbers of open files in place of the session's |
-//! | `replies` | what home says |
-//! | `setting` | attributes that home is certain to set |
-//! | `notifier` | what the kernel is told |
-//! | [`revalidate`] | what it is made to ask |
-//! | [`barrier`] | what is delivered when |
+//! | [`kept`] | record of what the kernel caches; no I/O |
+//! | [`opens`] | cache of open files; no I/O |
+//! | [`answers`] | cache of access checks and absent extended attributes; no I/O |
+//! | `attributes` | attribute cache; no I/O |
+//! | `new_files` | contents of small files written by guests; no I/O |
+//! | [`prefetch`] | cache of prefetched replies; no I/O |
+//! | `listing` | prefetched directory listings; no I/O |
+//! | `touched` | names and inodes that a request modifies; no I/O |
+//! | `status` | cache of birth times; no I/O |
+//! | `state` | all caches combined, and change counters |
+//! | `effects` | effect of each request on the caches |
+//! | `numbers` | translation of session-local file handles into home's |
+//! | `replies` | handling of home's replies and invalidations |
+//! | `setting` | attribute changes that are certain to succeed |
+//! | `notifier` | FUSE invalidation notifications |
+//! | [`revalidate`] | forced refresh of the kernel's attributes |
+//! | [`barrier`] | ordering of frame delivery after invalidations |
 
 pub mod answers;
 mod attributes;
@@ -77,32 +79,32 @@ use prefetch::{Answer, Brought};
 use state::{Sent, State};
 use touched::Touched;
 
-/// Bit of the numbers of requests that are the session's own.
+/// Request ID bit that marks requests issued by the session rather than the kernel.
 const OWN_REQUEST: u64 = 1 << 62;
 
-/// Flags of `open` that do not change what is opened.
+/// `open` flags that do not affect the resulting open file at home.
 const PLAIN_FLAGS: u32 = (libc::O_NONBLOCK | libc::O_DIRECTORY | libc::O_NOFOLLOW | libc::O_CLOEXEC) as u32
     | LARGE_FILE
     | EXECUTION;
 const LARGE_FILE: u32 = 0o100000;
 const EXECUTION: u32 = afield_abi::fuse::OPEN_FOR_EXECUTION;
 
-/// For how many looks (one per second) a file that nobody has open is held open at home: who watches it there sees that late that it
-/// is closed.
+/// Number of one-second ticks for which an unused file stays open at home. A watcher at home sees the close
+/// event that much later.
 const IDLE_LOOKS_MAX: u64 = 5;
 
-/// What is kept, and how far.
+/// A session's caches of home's file tree, and the state that keeps them coherent.
 #[derive(Debug)]
 pub struct Coherent {
     state: Mutex<State>,
     next: AtomicU64,
-    /// The home user.
+    /// The home user's uid and gid.
     owner: Owner,
-    /// Not all guests of root may do the same.
+    /// Guests running as root may have different privileges from each other.
     rights_differ: AtomicBool,
-    /// What is delivered when.
+    /// Orders frame delivery after kernel invalidations.
     pub barrier: barrier::Barrier,
-    /// What the kernel is made to ask.
+    /// State of the lookups that force the kernel to refresh a file's attributes.
     pub looks: revalidate::Revalidation,
 }
 
@@ -113,19 +115,19 @@ fn is_reading(opcode: Opcode) -> bool {
     )
 }
 
-/// What becomes of a reply.
+/// How a reply from home is delivered.
 #[derive(Debug)]
 pub enum Delivery {
-    /// It is given to the thread that is known by this number in the world.
+    /// Deliver the reply to the thread with this ID in the sandbox's pid namespace.
     Give(u32),
-    /// The same; then the kernel is told of this before anything else is delivered.
+    /// Deliver the reply to the given thread, then apply these invalidations before delivering anything else.
     GiveAndTell(u32, Vec<Notice>),
-    /// The kernel did not ask.
+    /// Discard the reply: the request did not come from the kernel.
     Drop,
 }
 
 impl Coherent {
-    /// Nothing is kept yet. `owner`: the home user.
+    /// Creates empty caches. `owner` is the home user.
     pub fn new(owner: Owner) -> Self {
         Self {
             state: Mutex::default(),
@@ -137,28 +139,28 @@ impl Coherent {
         }
     }
 
-    /// Names that are relied on, and nodes that are known.
+    /// Returns the numbers of directory entries and inodes that the kernel caches.
     pub fn counts(&self) -> (usize, usize) {
         lock(&self.state).kept.counts()
     }
 
-    /// The kernel can ask for a name again without giving it up.
+    /// Records that the kernel can expire a directory entry without dropping it.
     pub fn set_expires(&self) {
         lock(&self.state).kept.set_expires();
     }
 
-    /// A directory and a name in it that the kernel takes for a node.
+    /// Returns a parent directory and a name under which the kernel has cached an inode.
     pub fn place_of(&self, node: u64) -> Option<(u64, Box<[u8]>)> {
         lock(&self.state).kept.place_of(node)
     }
 
-    /// Whether something may be mounted on a name.
+    /// Returns whether there may be a mount on or below a directory entry.
     pub fn is_anchored(&self, directory: u64, name: &[u8]) -> bool {
         lock(&self.state).kept.is_anchored(directory, name)
     }
 
-    /// Whether this path, and no other one that is known, leads to this directory, and home says when it does not any more. Not while a guest is
-    /// moving or removing something, which may be on the way.
+    /// Returns whether `path` is the only known path to directory `node`, and home reports changes to it.
+    /// Returns false while a guest's rename or `rmdir` is in flight, since it may affect the path.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let state = lock(&self.state);
         let moves =
@@ -166,18 +168,18 @@ impl Coherent {
         state.kept.leads_to(path, node) && !state.sent.values().any(moves)
     }
 
-    /// The directory to which names lead that are relied on, none of them `..`, from another one.
+    /// Resolves the path `way` from directory `from` using only cached entries. Fails on `..`.
     pub fn follow(&self, from: u64, way: &[u8]) -> Option<u64> {
         lock(&self.state).kept.follow(from, way)
     }
 
-    /// The node that a name is relied on to mean.
+    /// Returns the inode of a cached positive directory entry.
     pub fn meaning(&self, directory: u64, name: &[u8]) -> Option<u64> {
         let meaning = lock(&self.state).kept.meaning(directory, name);
         meaning.filter(|node| *node != 0)
     }
 
-    /// What home has said of an extended attribute that is not there: an errno.
+    /// Returns the cached errno for an extended attribute that is known to be absent.
     pub fn absence(&self, node: u64, name: &[u8]) -> Option<i32> {
         let mut state = lock(&self.state);
         let question = Question::Extended(name.into());
@@ -191,30 +193,31 @@ impl Coherent {
         Some(errno)
     }
 
-    /// Where the kernel may know any of these nodes.
+    /// Returns the FUSE connections on which the kernel may have cached any of these inodes.
     pub fn connections_of(&self, nodes: &[u64]) -> ConnectionSet {
         let state = lock(&self.state);
         nodes.iter().map(|node| state.kept.connections(*node)).collect()
     }
 
-    /// Where the kernel may know what a notice is about.
+    /// Returns the FUSE connections to which an invalidation applies.
     fn connections(&self, notice: &Notice) -> ConnectionSet {
         lock(&self.state).kept.connections(notice.node())
     }
 
-    /// True if home would say to this caller what it says to all others of whom this is true: they have its service's own rights.
+    /// Returns whether the caller has the same privileges as home's file service. All such callers get the
+    /// same replies and can share cached ones.
     fn is_common(&self, header: &RequestHeader) -> bool {
         let is_owners =
             || (header.uid, header.gid) == self.owner && !self.rights_differ.load(Ordering::Relaxed);
         self.owner.0 != 0 || is_owners()
     }
 
-    /// From now on there may be guests of the service's own user that have less rights than it.
+    /// Records that guests with the file service's uid may now have fewer privileges than the service.
     pub fn rights_differ(&self) {
         self.rights_differ.store(true, Ordering::Relaxed);
     }
 
-    /// Home's number of an open file that is locked: it is nobody else's.
+    /// Returns home's handle for a locked open file. Such a handle is never shared.
     pub fn home_of_locked(&self, handle: u64) -> Option<u64> {
         if handle & LOCAL == 0 {
             return Some(handle);
@@ -225,7 +228,7 @@ impl Coherent {
         }
     }
 
-    /// How a request opens a node, if others may share what it gets.
+    /// Returns the cache key for an open request whose home handle can be shared with other openers.
     pub fn way(&self, request: &Request<'_>) -> Option<Way> {
         let directory = match request.opcode {
             Opcode::Open => false,
@@ -242,15 +245,17 @@ impl Coherent {
         })
     }
 
-    /// Home has opened a file whose contents may be kept: the number under which the guest gets it.
+    /// Caches home's handle for a file whose contents are cacheable. Returns the session-local handle for the
+    /// guest.
     pub fn hold(&self, way: Way, home: u64) -> Option<u64> {
         lock(&self.state).opens.hold(way, home)
     }
 
-    /// Serves a request if home does not have to be asked. Otherwise it is made ready for home, and noted.
+    /// Serves a request from the caches if possible. Otherwise prepares it for home, records it as in flight
+    /// and returns `None`.
     ///
     /// # Errors
-    /// A positive errno, which is the answer.
+    /// Returns the positive errno to reply with.
     pub fn request(&self, shared: &Arc<Shared>, request: &mut Request<'_>) -> Result<Option<Outcome>, i32> {
         let header = request.header;
         let mut closings = Vec::new();
@@ -266,7 +271,7 @@ impl Coherent {
                 let touched = Touched::by(request, &means, &state.kept);
                 back = state.touch(&touched);
                 let opcode = match request.opcode {
-                    // The lock of a directory, see `serve`.
+                    // A directory lock; see `serve`.
                     Opcode::Ioctl if request.header.opcode != Opcode::Ioctl as u32 => Opcode::SetLockWait,
                     opcode => opcode,
                 };
@@ -342,7 +347,8 @@ impl Coherent {
                     && let None = state.settled.get(node, now)
                     && let Some(attributes) = state.settled.of_pages(node, now)
                 {
-                    // By an open file the kernel asks only to read pages, or where the file ends.
+                    // The kernel passes a file handle only when it validates its pages or needs the file
+                    // size.
                     let reply = AttributesReply {
                         valid: 0,
                         valid_nanoseconds: 0,
@@ -391,14 +397,15 @@ impl Coherent {
                 }
                 translate(state, request)?;
             }
-            // Device control of a directory is its lock by now, unless it is what it says.
+            // A real ioctl. For an ioctl that stands for a directory lock, the header has been rewritten by
+            // now.
             Opcode::Ioctl if request.header.opcode == Opcode::Ioctl as u32 => translate(state, request)?,
             Opcode::SetLock | Opcode::SetLockWait | Opcode::GetLock | Opcode::Ioctl => {
                 let record: LockRequest = request.record()?;
                 if record.handle & LOCAL == 0 {
                     return Ok(None);
                 }
-                // Locks of processes are their deputies' own.
+                // Process-associated locks belong to the deputy, so a shared handle suffices.
                 if record.flags & (LOCK_FLOCK | LOCK_DESCRIPTION) == 0 {
                     put_handle(request, 0, state.opens.home(record.handle).ok_or(libc::EBADF)?)?;
                     return Ok(None);
@@ -431,8 +438,8 @@ impl Coherent {
         Ok(None)
     }
 
-    /// Opens a file to read what guests have written, of which everything is known that is in it, and that its caller may read it: home is told, and not
-    /// waited for.
+    /// Opens a file for reading without waiting for home, if guests wrote all its contents, these are cached,
+    /// and the caller is known to have read permission. Home opens the file asynchronously.
     fn open_own(&self, state: &mut State, request: &Request<'_>, way: Way) -> Option<Outcome> {
         let RequestHeader {
             unique, node, uid, ..
@@ -464,7 +471,8 @@ impl Coherent {
         })
     }
 
-    /// Has home open the file once more, for a lock that nobody else shares.
+    /// Defers a lock request until home has reopened the file, so that the lock is taken on an unshared
+    /// handle.
     fn lock_later(
         &self,
         state: &mut State,
@@ -487,7 +495,7 @@ impl Coherent {
             changes: state.changes,
         };
         state.sent.insert(unique, sent);
-        // It is sent in the place of the lock.
+        // The open request is sent instead of the lock request.
         Ok(Some(Outcome::Instead(open_request(
             &request.header,
             unique,
@@ -496,12 +504,12 @@ impl Coherent {
         ))))
     }
 
-    /// Closes open files of home's. Not for those who deliver what comes from there.
+    /// Closes file handles at home. Must not be called by a thread that is delivering frames from home.
     pub fn close(&self, shared: &Shared, closings: Vec<Closing>) {
         self.release(shared, closings, 0);
     }
 
-    /// Tells home that open files are not used any more, with these flags.
+    /// Sends home a release request with `release_flags` for each handle.
     fn release(&self, shared: &Shared, closings: Vec<Closing>, release_flags: u32) {
         for (handle, way) in closings {
             shared.files.near.closed(handle);
@@ -550,17 +558,17 @@ impl Coherent {
         }
     }
 
-    /// A number for a request of the session's own to which nobody waits for the reply.
+    /// Allocates an ID for a request issued by the session, whose reply the kernel does not expect.
     pub fn own_number(&self) -> u64 {
         OWN_REQUEST | self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A request could not be sent.
+    /// Stops tracking a request as in flight, for example because it could not be sent.
     pub fn unsent(&self, unique: u64) {
         lock(&self.state).sent.remove(&unique);
     }
 
-    /// Closes what nobody has used for a while; to be called every second.
+    /// Releases idle open files and expired prefetched replies. Call once per second.
     pub fn trim(&self, shared: &Shared) {
         let (idle, back) = {
             let mut state = lock(&self.state);
@@ -572,8 +580,8 @@ impl Coherent {
         self.tell_opened(shared);
     }
 
-    /// Tells home which of the files that it had opened ahead guests have opened, so that it sends those ahead the next time. To be called
-    /// before home hears that a guest has ended, too: the session may end with it.
+    /// Reports which prefetched files guests have opened, so that home prefetches them next time. Also call
+    /// before reporting a guest's exit, which may end the session.
     pub fn tell_opened(&self, shared: &Shared) {
         let nodes = lock(&self.state).early.take_opened();
         if !nodes.is_empty()
@@ -583,37 +591,38 @@ impl Coherent {
         }
     }
 
-    /// Whether a request may get an answer that was given to nobody in particular.
+    /// Returns whether the caller's credentials allow answering the request with a prefetched reply.
     pub fn may_be_early(&self, request: &Request<'_>) -> bool {
         self.is_common(&request.header)
     }
 
-    /// Home has answered a question early. What is to be given back is returned.
+    /// Caches a prefetched reply. Returns the resources to release at home.
     pub fn hold_early(&self, question: prefetch::Question, answer: Answer, brought: Brought) -> Vec<Brought> {
         lock(&self.state).early.hold(question, answer, brought)
     }
 
-    /// Home has said what is in a directory. What is to be given back is returned.
+    /// Caches a prefetched directory listing. Returns the resources to release at home.
     pub fn hold_early_listing(&self, directory: u64, listing: listing::Listing) -> Vec<Brought> {
         lock(&self.state).early.hold_listing(directory, listing)
     }
 
-    /// The answer to a question, if home has given it.
+    /// Takes the prefetched reply to a query, if there is one.
     pub fn take_early(&self, question: &prefetch::Question) -> Option<Answer> {
         lock(&self.state).early.take(question)
     }
 
-    /// What a listing gives, if home has told it.
+    /// Builds a `readdir` reply from a prefetched listing, if there is one.
     pub fn list_early(&self, node: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
         lock(&self.state).early.list(node, offset, size, plus)
     }
 
-    /// Home's number of a file that is open for whoever will ask.
+    /// Returns home's handle for a file that home has opened speculatively.
     pub fn open_early(&self, node: u64) -> Option<u64> {
         lock(&self.state).early.open_file(node)
     }
 
-    /// The kernel has forgotten a node so many times. Of how many of these home knows.
+    /// Subtracts `lookups` from an inode's lookup count, and drops its cached state at zero. Returns how many
+    /// of these lookups home had counted.
     pub fn forget(&self, shared: &Shared, node: u64, lookups: u64) -> u64 {
         let (closings, lookups) = {
             let mut state = lock(&self.state);
@@ -633,7 +642,8 @@ impl Coherent {
         lookups
     }
 
-    /// True if a reply is one that locks in the kernel may wait for. A wait for a file lock holds none, and is not to be disturbed.
+    /// Returns whether a reply may overtake an invalidation because its request may hold kernel locks. A
+    /// blocking file lock request holds none and must not be disturbed.
     pub fn may_pass(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent
@@ -641,20 +651,20 @@ impl Coherent {
             .is_none_or(|sent| sent.opcode != Opcode::SetLockWait)
     }
 
-    /// The node whose contents a request reads.
+    /// Returns the inode that an in-flight request reads, if it is a read.
     pub fn reads(&self, unique: u64) -> Option<u64> {
         let state = lock(&self.state);
         let sent = state.sent.get(&unique)?;
         (sent.opcode == Opcode::Read).then_some(sent.node)
     }
 
-    /// Requests that home has not answered.
+    /// Removes all requests that home has not answered and returns their IDs.
     pub fn take_unanswered(&self) -> Vec<u64> {
         lock(&self.state).sent.drain().map(|(unique, _)| unique).collect()
     }
 
-    /// A guest is going to watch files (`inotify`); `reading`: also who opens, reads and closes them. Home's kernel reports what is done there, so home has to hear
-    /// of it in time.
+    /// Disables the caching that would hide or delay `inotify` events, which home's kernel generates. Called
+    /// before a guest adds a watch; `reading` means that it includes open, read and close events.
     pub fn watches(&self, reading: bool) {
         let mut state = lock(&self.state);
         state.drafts.end();
@@ -663,19 +673,20 @@ impl Coherent {
         }
     }
 
-    /// A guest writes to a file, and waits for home: in which order with others is not known.
+    /// Drops a file's cached contents on a synchronous write, whose order relative to other writes is
+    /// unknown.
     pub fn written_at_home(&self, node: u64) {
         lock(&self.state).drafts.forget(node);
     }
 
-    /// Home is asked for something: reading changes a time of access.
+    /// Records a request sent to home if it is a read, which may change the access time.
     pub fn asks_home(&self, opcode: Opcode, node: u64) {
         if is_reading(opcode) {
             lock(&self.state).read(node);
         }
     }
 
-    /// What is known of a node's attributes is not so, nor what was written to it.
+    /// Invalidates an inode's cached attributes and the cached data that guests wrote to it.
     pub fn forget_attributes(&self, node: u64) {
         let mut state = lock(&self.state);
         state.settled.forget(node);
@@ -684,8 +695,8 @@ impl Coherent {
 }
 
 impl Files {
-    /// Tells the kernel, by these means, whatever there is to tell as long as the session lasts. When a gate that was closed is to be opened, says so
-    /// on `open`.
+    /// Applies invalidations to the kernel through `by` for the lifetime of the session. Signals `open` when
+    /// queued frames can be delivered again.
     pub fn keep_true(&self, by: Notices, open: &Sender<()>) {
         let Notices {
             devices,
@@ -701,17 +712,17 @@ impl Files {
                 Kernel(device).tell(&notice);
             }
         };
-        // If nobody listens the session is ending.
+        // If the receiver is gone, the session is ending.
         let open = || {
             let _ = open.send(());
         };
         self.coherent.barrier.run(tell, open);
     }
 
-    /// Tells it what can be told without waiting for anybody; the rest is left.
+    /// Applies the invalidations that cannot block, and leaves the rest in `notices`.
     pub fn tell_at_once(&self, notices: &mut Vec<Notice>) {
         if let Some(Notice::Look { .. }) = notices.first() {
-            // It goes before all others.
+            // A leading revalidation must run before all invalidations.
             return;
         }
         notices.retain(|notice| {
@@ -721,7 +732,7 @@ impl Files {
     }
 }
 
-/// Flags of an open file of which home has said that the contents may be kept.
+/// Returns the FUSE open flags for a file or directory whose contents home has declared cacheable.
 pub fn kept_flags(directory: bool) -> u32 {
     open_reply_flag::KEEP_CACHE
         | if directory {

@@ -1,47 +1,50 @@
-//! What guests have written to small files that they have made: pure.
+//! Caches the contents of small files that guests have created. Does no I/O.
 //!
-//! The kernel keeps what is written a page at a time, and of a page that has not been written whole it asks for the rest: a program that goes
-//! back in what it writes, or reads what another one has just written, would wait for home to send what came from here. Of a
-//! file that was empty when home opened it for a guest, and of which home says when somebody else changes it, everything is known that is in
-//! it as long as all of it is written in the stream's order.
+//! The kernel caches written data by page and reads partially written pages back from the server. A program
+//! that seeks back in its output, or reads what another has just written, would therefore wait for home to
+//! return data that came from this node. The session knows a file's entire contents if the file was empty
+//! when home opened it for a guest, home reports changes by other writers, and all writes are executed in
+//! link order.
 //!
-//! The limits are 1 MiB for a file and 32 MiB in all. The file's owner also opens such a file for reading without waiting, if its mode and
-//! attributes allow it: home is asked in the link's order (`OPEN_PROMISED`), and whatever needs home's own number of the open file waits for
-//! that answer. None of this happens in a session whose guests use `inotify`: they would miss that a file was read.
+//! The limits are 1 MiB per file and 32 MiB in total. The owner can also open such a file for reading without
+//! waiting, if its mode and attributes allow it: the open is sent to home in link order (`OPEN_PROMISED`),
+//! and only requests that need home's file handle wait for the reply. The cache is disabled in a session
+//! whose guests use `inotify`, because they would miss read events.
 
 use std::collections::{HashMap, VecDeque};
 
-/// Most bytes of one file.
+/// Maximum size of a cached file.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
-/// Most bytes of all files. The oldest go first.
+/// Maximum total size of cached files. The oldest are evicted first.
 const BYTES_MAX: usize = 32 << 20;
 
-/// Most files.
+/// Maximum number of cached files.
 const FILES_MAX: usize = 4096;
 
-/// The files.
+/// The cached contents of newly written files, by inode.
 #[derive(Debug, Default)]
 pub struct Drafts {
     of: HashMap<u64, Draft>,
-    /// When they were begun: nodes, some of which are gone, or begun anew.
+    /// Inodes and sequence numbers in insertion order. May include entries that have since been removed or
+    /// replaced.
     order: VecDeque<(u64, u64)>,
-    /// Count of those begun so far.
+    /// The last sequence number assigned to a cached file.
     begun: u64,
     bytes: usize,
-    /// There are none any more.
+    /// The cache is permanently disabled.
     over: bool,
 }
 
 #[derive(Debug)]
 struct Draft {
-    /// Which of all it is.
+    /// Sequence number that distinguishes this entry from earlier ones for the same inode.
     number: u64,
     bytes: Vec<u8>,
 }
 
 impl Drafts {
-    /// There is nothing in a file.
+    /// Starts caching a file that is known to be empty.
     pub fn begin(&mut self, node: u64) {
         self.forget(node);
         if self.over {
@@ -60,7 +63,7 @@ impl Drafts {
         self.limit();
     }
 
-    /// A guest has written to a file, and home does so before anything later.
+    /// Applies a guest's write to the cached contents. Home must execute the write before any later request.
     pub fn write(&mut self, node: u64, offset: u64, data: &[u8]) {
         let Some(draft) = self.of.get_mut(&node) else {
             return;
@@ -72,7 +75,7 @@ impl Drafts {
         }
         let before = draft.bytes.len();
         if before < end {
-            // What lies between is a hole.
+            // Any gap before the write is a hole.
             draft.bytes.resize(end, 0);
         }
         draft.bytes[start..end].copy_from_slice(data);
@@ -80,12 +83,12 @@ impl Drafts {
         self.limit();
     }
 
-    /// Whether it is known what is in a file.
+    /// Returns whether a file's contents are cached.
     pub fn has(&self, node: u64) -> bool {
         self.of.contains_key(&node)
     }
 
-    /// What a reading gives, if that is known.
+    /// Reads up to `size` bytes at `offset`, if the file is cached.
     pub fn read(&self, node: u64, offset: u64, size: usize) -> Option<&[u8]> {
         let bytes = &self.of.get(&node)?.bytes[..];
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
@@ -93,14 +96,14 @@ impl Drafts {
         Some(&bytes[start..end])
     }
 
-    /// A file is not what was written any more, as far as is known.
+    /// Drops a file's cached contents.
     pub fn forget(&mut self, node: u64) {
         if let Some(draft) = self.of.remove(&node) {
             self.bytes -= draft.bytes.len();
         }
     }
 
-    /// No file is.
+    /// Drops the cached contents of all files.
     pub fn forget_all(&mut self) {
         *self = Self {
             begun: self.begun,
@@ -109,7 +112,7 @@ impl Drafts {
         };
     }
 
-    /// From now on guests see at home what is opened and read.
+    /// Disables the cache permanently, so that opens and reads reach home and generate `inotify` events.
     pub fn end(&mut self) {
         self.over = true;
         self.forget_all();
@@ -162,7 +165,7 @@ mod tests {
         assert_eq!(drafts.read(1, 0, 1), None);
         for node in 0..2 * FILES_MAX as u64 {
             drafts.begin(node);
-            // Small ones reach the bound of files, and then large ones that of bytes.
+            // Small files reach the file count limit; then large ones reach the byte limit.
             let is_large = node >= (2 * FILES_MAX - 4 * BYTES_MAX / FILE_BYTES_MAX) as u64;
             let length = if is_large { FILE_BYTES_MAX / 2 } else { 8 };
             drafts.write(node, 0, &vec![1; length]);

@@ -1,6 +1,7 @@
-//! What the node's kernel is told: `FUSE_NOTIFY_*`.
+//! Sends invalidations (`FUSE_NOTIFY_*`) to the node's kernel.
 //!
-//! `FUSE_NOTIFY_INC_EPOCH` is not used: it would have the kernel give up names that the world's mounts are on.
+//! `FUSE_NOTIFY_INC_EPOCH` is not used, because the kernel would drop the directory entries of the sandbox's
+//! mount points.
 
 use afield_abi::fuse::{EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyInvalidateNode, ReplyHeader};
 use std::io;
@@ -12,26 +13,27 @@ use zerocopy::IntoBytes;
 use super::kept::Notice;
 use crate::sys::namespaces;
 
-/// What the kernel is told of changes by.
+/// The descriptors that the notifier thread uses to invalidate kernel caches.
 #[derive(Debug)]
 pub struct Notices {
-    /// Devices of the world's FUSE connections.
+    /// The devices of the sandbox's FUSE connections.
     pub devices: Vec<OwnedFd>,
-    /// Says, when it is closed, that nobody tells the kernel anything any more.
+    /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
     pub telling: OwnedFd,
-    /// To who has the kernel look at files ([`Looker`](crate::fs::looker::Looker)).
+    /// The channel to the revalidation helper ([`Looker`](crate::fs::looker::Looker)).
     pub looker: OwnedFd,
 }
 
 impl Notices {
-    /// Their numbers, for [`Notices::keep_only`].
+    /// Returns the raw descriptors, for [`Notices::keep_only`].
     pub fn numbers(&self) -> Vec<RawFd> {
         let devices = self.devices.iter().map(AsRawFd::as_raw_fd);
         let others = [self.telling.as_raw_fd(), self.looker.as_raw_fd()];
         others.into_iter().chain(devices).collect()
     }
 
-    /// Gives the calling thread descriptors of its own: duplicates of those with these numbers, and standard error.
+    /// Gives the calling thread a private descriptor table with only the given descriptors and standard
+    /// error.
     pub fn keep_only(numbers: &[RawFd]) -> io::Result<Self> {
         let mut kept = namespaces::keep_only(numbers)?.into_iter();
         let mut next = || kept.next().ok_or(io::ErrorKind::InvalidInput);
@@ -44,15 +46,16 @@ impl Notices {
     }
 }
 
-/// A name that no lookup is for: to be told of it, the kernel waits for all lookups in its directory.
+/// A dummy name. Invalidating it makes the kernel wait for all lookups in the directory.
 const ANY_NAME: &[u8] = b"\x7f";
 
-/// The node's kernel, by a device of one of the world's FUSE connections.
+/// Sends notifications to the node's kernel through one of the sandbox's FUSE devices.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel<'a>(pub BorrowedFd<'a>);
 
 impl Kernel<'_> {
-    /// Tells the kernel of something that it may know. False if it does not.
+    /// Writes a notification to the FUSE device. Returns false if the kernel has not cached its target or the
+    /// write fails.
     fn notify(&self, what: Notification, parts: &[&[u8]]) -> bool {
         let length = parts.iter().map(|part| part.len()).sum::<usize>() + size_of::<ReplyHeader>();
         let mut message = Vec::with_capacity(length);
@@ -91,28 +94,30 @@ impl Kernel<'_> {
         self.notify(Notification::InvalidateEntry, &[record.as_bytes(), name, &[0]]);
     }
 
-    /// Waits until whatever looks up or lists names in a directory has done so.
+    /// Waits for all lookups and listings in progress in a directory.
     fn wait_for_lookups(&self, directory: u64) {
         self.invalidate_entry(directory, ANY_NAME, EXPIRE_ONLY);
     }
 
-    /// Tells the kernel, if that is possible without waiting for anybody.
+    /// Applies an invalidation if that cannot block. Returns whether it is complete.
     pub(super) fn tell_now(&self, notice: &Notice) -> bool {
         match notice {
-            // One that is not there may be about to be: its directory's lock will tell.
+            // An uncached inode may be in the middle of a lookup; finding out requires the parent directory's
+            // lock.
             Notice::Attributes { node, places } => self.invalidate_node(*node, -1) || places.is_empty(),
             _ => false,
         }
     }
 
-    /// Tells the kernel. It may have to wait for requests, whose replies must go on being delivered.
+    /// Applies an invalidation. May block on pending requests, so their replies must still be delivered
+    /// meanwhile.
     pub(super) fn tell(&self, notice: &Notice) {
         let (node, places, offset) = match notice {
             Notice::Name { directory, name } => return self.invalidate_entry(*directory, name, 0),
             Notice::Anchor { directory, name } => {
                 return self.invalidate_entry(*directory, name, EXPIRE_ONLY);
             }
-            // That is not for telling.
+            // Handled by the revalidation helper.
             Notice::Look { .. } => return,
             Notice::Attributes { node, places } => (*node, places, -1),
             Notice::Contents { node, places } => (*node, places, 0),

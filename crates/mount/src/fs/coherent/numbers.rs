@@ -1,4 +1,4 @@
-//! Requests of the session's own, and home's numbers of open files in place of the session's.
+//! Builds the session's own FUSE requests, and translates session-local file handles into home's.
 
 use afield_abi::fuse::{
     GET_HANDLE, GetAttributesRequest, Opcode, OpenRequest, RequestHeader, SetAttributesRequest, set_flag,
@@ -38,7 +38,7 @@ pub(super) fn open_request(of: &RequestHeader, unique: u64, way: Way, open_flags
     own_request(*of, opcode, unique, way.node, record.as_bytes())
 }
 
-/// Where in a request's body the number of the open file is that it is about.
+/// Returns the offset of the file handle in a request's body.
 pub(in crate::fs) fn handle_at(request: &Request<'_>) -> Option<usize> {
     match request.opcode {
         Opcode::Read
@@ -73,7 +73,7 @@ pub(super) fn put_handle(request: &mut Request<'_>, at: usize, handle: u64) -> R
     Ok(())
 }
 
-/// The session's own number of the open file that a request needs at home.
+/// Returns the session-local file handle in a request, if it has one that must be translated for home.
 pub(super) fn number_in(request: &Request<'_>) -> Option<u64> {
     let at = match request.opcode {
         Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => 0,
@@ -83,7 +83,7 @@ pub(super) fn number_in(request: &Request<'_>) -> Option<u64> {
     (number & LOCAL != 0).then_some(number)
 }
 
-/// Makes home's number of the session's own.
+/// Translates a request's session-local file handle into home's.
 pub(super) fn translate(state: &State, request: &mut Request<'_>) -> Result<(), i32> {
     let (Some(at), Some(number)) = (handle_at(request), number_in(request)) else {
         return Ok(());

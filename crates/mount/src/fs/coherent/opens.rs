@@ -1,90 +1,93 @@
-//! Files that guests open without asking home.
+//! Caches open files so that guests can open them without a round trip to home.
 //!
-//! Once home has opened a node for reading and said that its contents may be kept, that open file serves everybody who opens it
-//! in the same way: whoever may is the same, what is read is the same, and there is no offset at home. Each open file of a guest has a
-//! number of the session's own ([`LOCAL`]), which stands for home's until something needs an open file of its own (a lock).
-//! What a change at home or a guest's own doing puts in doubt is not lent again; home's open file is closed with its last user.
+//! Once home has opened an inode for reading and declared its contents cacheable, that handle serves all
+//! later opens of the same kind: permissions and data are the same, and home keeps no offset. Each guest open
+//! gets a session-local handle ([`LOCAL`]), which maps to the shared one until an operation (a lock) needs
+//! its own. A handle invalidated by a change at home or by a guest is not reused, and is closed with its last
+//! user.
 //!
-//! What nobody has used for a while may rest: home closes it, opens it again when its number is used, and until something puts it
-//! in doubt it is lent as before.
+//! An unused file stays open at home for five seconds. Then home closes it, because a process there may be
+//! watching it, and the handle is *suspended*: home keeps an `O_PATH` descriptor and reopens the file when it
+//! is read. A suspended handle is reused like any other until it is invalidated. So a tree that was read once
+//! costs nothing a minute later, and a file that is removed between an open on the node and a read can still
+//! be read.
 //!
-//! A file that was opened for reading stays open at home for five seconds for the next opener. Then home closes it, because somebody there may
-//! watch it, and the node's number *rests*: home keeps an `O_PATH` descriptor and reopens the file when it is read. So a tree that was read
-//! once costs nothing a minute later, and a file that is removed between an open on the node and a read can still be read. Files on mounts that
-//! somebody may want to unmount do not rest (only `/`, `/home`, `/opt`, `/srv`, `/tmp`, `/usr` and `/var` count as permanent), nor do any once
-//! half of the service's descriptors are in use. If guests watch who reads files (`inotify`), none stays open without a user. A session holds at most 65,536 such files, 4,096 of them open.
+//! Handles are not suspended on mounts that a user may want to unmount (only `/`, `/home`, `/opt`, `/srv`,
+//! `/tmp`, `/usr` and `/var` count as permanent), or once half of the file service's descriptors are in use.
+//! If guests watch for reads with `inotify`, no unused file stays open. A session caches at most 65,536
+//! handles, of which 4,096 are open at home.
 
 use std::collections::{HashMap, HashSet};
 
-/// Bit of the numbers of open files that are the session's own.
+/// Bit that marks a file handle as session-local.
 pub const LOCAL: u64 = 1 << 63;
 
-/// Stands for the number of a file that home has not opened yet.
+/// Placeholder for the handle of a file that home has not opened yet.
 const PROMISED: u64 = u64::MAX;
 
-/// Most open files of home's that are held for whoever comes.
+/// Maximum number of home file handles cached for reuse.
 const GRANTS_MAX: usize = 1 << 16;
 
-/// Most of them that home has open.
+/// Maximum number of cached files that home keeps open.
 const AWAKE_MAX: usize = 4096;
 
-/// A way of opening.
+/// The key of the open file cache: an inode and how it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Way {
-    /// The node.
+    /// The inode that is opened.
     pub node: u64,
     /// Flags of `open`.
     pub flags: u32,
-    /// It is a directory's listing that is opened.
+    /// The inode is opened as a directory.
     pub directory: bool,
 }
 
-/// An open file of home's that can be closed: its number, and how it was opened.
+/// A home file handle that can be closed, and how it was opened.
 pub type Closing = (u64, Way);
 
 #[derive(Debug)]
 struct Held {
     way: Way,
     users: u32,
-    /// Nobody else gets it.
+    /// The handle has been invalidated and is not given to new openers.
     ended: bool,
-    /// When it was used last, in calls of [`Opens::trim`].
+    /// Time of last use, counted in calls to [`Opens::trim`].
     used: u64,
 }
 
 #[derive(Debug)]
 struct Local {
     home: u64,
-    /// Nobody shares home's open file, nor will.
+    /// The home handle belongs exclusively to this local handle.
     own: bool,
 }
 
-/// What a lock is to be made on.
+/// The unshared home handle on which a lock is to be taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Own {
-    /// This open file of home's.
+    /// This home handle is unshared and can be locked.
     Ready(u64),
-    /// One that has to be opened first, in this way.
+    /// Home must first reopen the file with these parameters.
     Wanted(Way),
 }
 
-/// What has become idle.
+/// Cached file handles that have become idle.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idle {
-    /// Home may close these until they are used again; it is to say whether it does.
+    /// Handles that home may suspend (close until their next use). Its reply says whether it did.
     pub resting: Vec<Closing>,
-    /// These are given up.
+    /// Handles evicted from the cache, to be closed at home.
     pub closings: Vec<Closing>,
 }
 
-/// The open files that are the session's.
+/// The session-local file handles and the cached home handles behind them.
 #[derive(Debug, Default)]
 pub struct Opens {
     ways: HashMap<Way, u64>,
     held: HashMap<u64, Held>,
-    /// Those held, by their nodes.
+    /// The cached home handles, by inode.
     nodes: HashMap<u64, Vec<u64>>,
-    /// Those of them that do not rest.
+    /// The cached home handles that are not suspended.
     awake: HashSet<u64>,
     local: HashMap<u64, Local>,
     last: u64,
@@ -101,18 +104,19 @@ impl Opens {
         number
     }
 
-    /// Opens what is held for this way of opening.
+    /// Returns a new local handle if a matching home handle is cached.
     pub fn open(&mut self, way: Way) -> Option<u64> {
         let home = *self.ways.get(&way)?;
         let held = self.held.get_mut(&home)?;
         held.users += 1;
         held.used = self.now;
-        // Home opens it when it is asked to read from it.
+        // If the handle is suspended, home reopens the file on the next read.
         self.awake.insert(home);
         Some(self.add(home, false))
     }
 
-    /// Home has opened a file that may be lent. The number under which the guest gets it; `None` if it is to be passed on as it is.
+    /// Caches a shareable home handle. Returns the local handle for the guest, or `None` if home's handle is
+    /// to be used directly.
     pub fn hold(&mut self, way: Way, home: u64) -> Option<u64> {
         let is_full = self.held.len() >= GRANTS_MAX || self.awake.len() >= AWAKE_MAX;
         if is_full || self.ways.contains_key(&way) || self.held.contains_key(&home) {
@@ -131,32 +135,35 @@ impl Opens {
         Some(self.add(home, false))
     }
 
-    /// A file that home is going to open, for one guest that goes on already. It is [its own](Self::set_own) when home has.
+    /// Allocates a local handle for a file that home is opening asynchronously. It is [bound to home's
+    /// handle](Self::set_own) when the reply arrives.
     pub fn promise(&mut self) -> u64 {
         self.add(PROMISED, false)
     }
 
-    /// Whether home has still to say that a file is open, which is waited for no longer once it has said that it is not.
+    /// Returns whether the asynchronous open behind a local handle is still pending, that is, has neither
+    /// succeeded nor failed.
     pub fn is_promised(&self, number: u64) -> bool {
         self.local
             .get(&number)
             .is_some_and(|local| local.home == PROMISED && !local.own)
     }
 
-    /// Home could not open what was promised.
+    /// Records that an asynchronous open has failed at home.
     pub fn break_promise(&mut self, number: u64) {
         if let Some(local) = self.local.get_mut(&number).filter(|local| local.home == PROMISED) {
             local.own = true;
         }
     }
 
-    /// Home's number of an open file.
+    /// Returns the home handle behind a local handle.
     pub fn home(&self, number: u64) -> Option<u64> {
         let local = self.local.get(&number)?;
         (local.home != PROMISED).then_some(local.home)
     }
 
-    /// The open file of home's on which locks of this one can be made.
+    /// Returns an unshared home handle on which a local handle can take locks, or the parameters for opening
+    /// one.
     pub fn own(&mut self, number: u64) -> Option<Own> {
         let local = self.local.get_mut(&number)?;
         if local.home == PROMISED {
@@ -169,7 +176,7 @@ impl Opens {
         if held.users > 1 {
             return Some(Own::Wanted(held.way));
         }
-        // Its only user keeps it.
+        // The only user takes over the home handle.
         let home = local.home;
         local.own = true;
         self.end(home);
@@ -177,7 +184,8 @@ impl Opens {
         Some(Own::Ready(home))
     }
 
-    /// Home has opened the file once more, for this one alone. What can be closed now. If there is no such open file any more, it is the new one.
+    /// Binds a local handle to a new, unshared home handle. Returns a home handle that can now be closed: the
+    /// previous one, or the new one if the local handle is gone.
     pub fn set_own(&mut self, number: u64, home: u64, way: Way) -> Option<Closing> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
@@ -199,12 +207,12 @@ impl Opens {
         Some((home, way))
     }
 
-    /// From now on a file is closed at home with its last user: somebody watches when that happens.
+    /// Makes home close each file with its last user from now on, because a guest watches for close events.
     pub fn close_at_once(&mut self) {
         self.at_once = true;
     }
 
-    /// A user of a held file less.
+    /// Drops one reference to a cached home handle, and returns the handle if it can now be closed.
     fn leave(&mut self, home: u64) -> Option<Closing> {
         let held = self.held.get_mut(&home)?;
         held.users -= 1;
@@ -216,7 +224,8 @@ impl Opens {
         }
     }
 
-    /// An open file is closed: `Err` with home's number if that is to be told as it is, else what can be closed now.
+    /// Releases a local handle. Returns `Err` with the home handle if the release must be forwarded, or else
+    /// any cached handle that can now be closed.
     pub fn release(&mut self, number: u64) -> Result<Option<Closing>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -238,19 +247,20 @@ impl Opens {
         self.drop_held(home)
     }
 
-    /// What is known of a node is in doubt: what can be closed now.
+    /// Invalidates the cached handles of an inode. Returns those that can be closed now.
     pub fn doubt(&mut self, node: u64) -> Vec<Closing> {
         let all = self.nodes.get(&node).cloned().unwrap_or_default();
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// What is known of everything is.
+    /// Invalidates all cached handles. Returns those that can be closed now.
     pub fn doubt_all(&mut self) -> Vec<Closing> {
         let all: Vec<u64> = self.held.keys().copied().collect();
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// To be called from time to time: what nobody has used for `most` calls. If much is held, it is called that sooner.
+    /// Returns the handles that have been unused for more than `most` calls, or for fewer if the cache is
+    /// filling up. Call periodically.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
@@ -287,7 +297,7 @@ impl Opens {
         Idle { resting, closings }
     }
 
-    /// Home does not let an open file rest: it is given up. What can be closed now.
+    /// Evicts a handle that home has refused to suspend. Returns it if it can be closed now.
     pub fn refused(&mut self, home: u64) -> Option<Closing> {
         self.end(home)
     }
@@ -345,7 +355,7 @@ mod tests {
             (Some(40), Some(Own::Ready(40)))
         );
         assert_eq!(opens.release(kept), Err(40));
-        // What has been closed before home has opened it is closed then.
+        // A file released before home has opened it is closed when the reply arrives.
         assert_eq!(opens.release(closed), Ok(None));
         assert_eq!(opens.set_own(closed, 41, WAY), Some((41, WAY)));
         opens.break_promise(broken);
@@ -363,7 +373,7 @@ mod tests {
         assert_eq!(opens.trim(1), Idle::default());
         assert_eq!(opens.trim(1).resting, [(40, WAY)]);
         assert_eq!(opens.trim(1), Idle::default());
-        // Home does not, and somebody has come meanwhile.
+        // Home refuses to suspend the handle, which has gained a user in the meantime.
         let open = opens.open(WAY).unwrap();
         assert_eq!(opens.refused(40), None);
         assert_eq!(opens.open(WAY), None);
@@ -407,7 +417,7 @@ mod tests {
         }
         assert!(opens.held.len() <= GRANTS_MAX && opens.awake.len() <= AWAKE_MAX);
         assert!(closed >= GRANTS_MAX / 2);
-        // Those that nobody has used for the longest time.
+        // The least recently used handles are evicted.
         assert_eq!(opens.open(Way { node: 0, ..WAY }), None);
     }
 
@@ -419,7 +429,7 @@ mod tests {
         assert_eq!(opens.own(two), Some(Own::Wanted(WAY)));
         assert_eq!(opens.set_own(two, 50, WAY), None);
         assert_eq!(opens.own(two), Some(Own::Ready(50)));
-        // The only user left claims it.
+        // The last remaining user takes over the home handle.
         assert_eq!(opens.own(one), Some(Own::Ready(40)));
         assert_eq!(opens.open(WAY), None);
         assert_eq!(opens.release(two), Err(50));

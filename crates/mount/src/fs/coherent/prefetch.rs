@@ -1,8 +1,8 @@
-//! What home has answered before anybody has asked: pure bookkeeping.
+//! Caches the replies that home sends speculatively. Does no I/O.
 //!
-//! An answer is as true as what the kernel keeps: it goes as soon as home says that something of what it is about has changed, or a guest
-//! changes it. It is used once, by a question that asks just that, as if home had answered now. Answers that nobody wants are given
-//! back: what was looked up is forgotten, what is open is closed.
+//! A prefetched reply is as coherent as the kernel's caches: it is dropped as soon as home reports a change
+//! that affects it, or a guest makes one. It is used once, for an exactly matching request, as if home had
+//! just replied. Unused replies are released: their lookups are forgotten and their open files are closed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -19,46 +19,46 @@ use super::opens::Way;
 use super::status;
 use crate::fs::Request;
 
-/// Most answers.
+/// Maximum number of prefetched replies.
 const ANSWERS_MAX: usize = 1 << 14;
 
-/// Most bytes of them.
+/// Maximum total size of prefetched replies.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Longest listing that new names are added to.
+/// Maximum size of a listing to which new names are added; larger listings are dropped instead.
 const LISTING_BYTES_MAX: usize = 1 << 20;
 
-/// For how many looks (one per second) an answer waits for its question.
+/// Number of one-second ticks after which an unused prefetched reply expires.
 const LOOKS_MAX: u64 = 30;
 
-/// What is answered.
+/// The request that a prefetched reply answers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Question {
-    /// What a name in a directory is.
+    /// A lookup of a name in a directory.
     Name(u64, Box<[u8]>),
-    /// What `statx` shows of it.
+    /// `statx` of an inode.
     Status(u64),
-    /// Its attributes.
+    /// A request for an inode's attributes.
     Attributes(u64),
-    /// Where a link leads to.
+    /// A request for a symbolic link's target.
     Link(u64),
-    /// Opening to read.
+    /// A read-only open.
     Open {
-        /// The file or directory.
+        /// The inode of the file or directory.
         node: u64,
-        /// In order to execute it.
+        /// The file is opened for execution.
         executes: bool,
-        /// It is a directory's listing.
+        /// The inode is opened as a directory.
         directory: bool,
     },
-    /// Something that is asked of a node.
+    /// An access check or extended attribute lookup on an inode.
     Of(u64, answers::Question),
-    /// All names in a directory.
+    /// A complete listing of a directory.
     Names(u64),
 }
 
 impl Question {
-    /// What home has answered.
+    /// Converts a query from its wire representation.
     pub fn heard(question: &prefetch::Question<'_>) -> Self {
         match *question {
             prefetch::Question::Name { directory, name } => Self::Name(directory, name.into()),
@@ -81,7 +81,8 @@ impl Question {
         }
     }
 
-    /// What a request asks, if it is something that may have been answered. `way`: how it opens something, if others may share that.
+    /// Returns the query that a request makes, if its reply can be prefetched. `way` holds the parameters of
+    /// a shareable open.
     pub fn of(request: &Request<'_>, way: Option<Way>) -> Option<Self> {
         let node = request.header.node;
         match request.opcode {
@@ -100,7 +101,7 @@ impl Question {
         }
     }
 
-    /// Whom it is about.
+    /// Returns the inode that the query addresses; for a lookup, the directory.
     pub fn node(&self) -> u64 {
         match self {
             Self::Name(node, _)
@@ -122,20 +123,20 @@ impl Question {
     }
 }
 
-/// What an answer has brought with it.
+/// A resource at home that a prefetched reply holds, and that must be released if the reply goes unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Brought {
-    /// Nothing that has to be given back.
+    /// The reply holds no resource.
     Nothing,
-    /// A node, looked up once.
+    /// One lookup reference to an inode.
     Node(u64),
     /// An open file or directory.
     Open {
-        /// Home's number of it.
+        /// Home's file handle.
         handle: u64,
-        /// The node.
+        /// The inode that is open.
         node: u64,
-        /// It is a directory's listing.
+        /// The handle is a directory handle.
         directory: bool,
     },
 }
@@ -152,12 +153,12 @@ impl Brought {
 /// An errno, or the body of a reply.
 pub type Answer = Result<Vec<u8>, i32>;
 
-/// What home has said.
+/// The payload of a prefetch cache entry.
 #[derive(Debug)]
 pub enum Said {
-    /// An answer.
+    /// The reply to a single request.
     Answer(Answer),
-    /// What is in a directory.
+    /// A complete directory listing.
     Listing(Listing),
 }
 
@@ -175,12 +176,13 @@ struct Held {
     question: Question,
     said: Said,
     brought: Brought,
-    /// When it came, in calls of [`Early::trim`].
+    /// Arrival time, counted in calls to [`Early::trim`].
     since: u64,
 }
 
 impl Held {
-    /// Whom it is about, each once. For a name that is the node, and not its directory, which may have any number of names.
+    /// Returns the inodes under which this entry is indexed. For a lookup this is the inode found, not the
+    /// directory, which may have any number of names.
     fn nodes(&self) -> HashSet<u64> {
         let mut nodes = HashSet::new();
         if !matches!(self.question, Question::Name(..)) {
@@ -193,7 +195,7 @@ impl Held {
         nodes
     }
 
-    /// What is to be given back.
+    /// Returns the entry's resources, which must be released at home.
     fn into_brought(self) -> Vec<Brought> {
         match &self.said {
             Said::Answer(_) => vec![self.brought],
@@ -206,28 +208,28 @@ impl Held {
     }
 }
 
-/// The answers.
+/// The cache of prefetched replies.
 #[derive(Debug, Default)]
 pub struct Early {
-    /// By the order in which they came.
+    /// The cache entries, by sequence number in order of arrival.
     held: BTreeMap<u64, Held>,
     numbers: HashMap<Question, u64>,
-    /// Answers that are about a node.
+    /// Sequence numbers of the entries that concern each inode.
     about: HashMap<u64, BTreeSet<u64>>,
-    /// Answers that say what a name is, by its directory.
+    /// Sequence numbers of the lookup replies, by directory.
     names: HashMap<u64, BTreeSet<u64>>,
     bytes: usize,
-    /// Files and directories that guests change by requests of which home's word may not know yet. Nothing is believed of them for as long
-    /// as the kernel knows them.
+    /// Inodes that guests modify with requests that a prefetched reply may predate. Replies about them are
+    /// rejected until the kernel forgets the inode.
     own: HashSet<u64>,
-    /// Files that guests have opened by such answers since home was told last.
+    /// Files that guests have opened using prefetched replies since the last report to home.
     opened: Vec<u64>,
     next: u64,
     now: u64,
 }
 
 impl Early {
-    /// Home has answered. What is to be given back is returned.
+    /// Caches a prefetched reply. Returns the resources to release at home.
     pub fn hold(&mut self, question: Question, answer: Answer, brought: Brought) -> Vec<Brought> {
         self.enter(Held {
             question,
@@ -237,7 +239,7 @@ impl Early {
         })
     }
 
-    /// Home has said what is in a directory. What is to be given back is returned.
+    /// Caches a prefetched directory listing. Returns the resources to release at home.
     pub fn hold_listing(&mut self, directory: u64, mut listing: Listing) -> Vec<Brought> {
         let own: Vec<u64> = listing.nodes().filter(|node| self.own.contains(node)).collect();
         for node in &own {
@@ -307,7 +309,7 @@ impl Early {
         self.remove(number).map_or_else(Vec::new, Held::into_brought)
     }
 
-    /// An answer says nothing about a node any more.
+    /// Removes entry `number` from the index of an inode.
     fn is_not_about(&mut self, node: u64, number: u64) {
         if let Some(about) = self.about.get_mut(&node) {
             about.remove(&number);
@@ -317,11 +319,11 @@ impl Early {
         }
     }
 
-    /// The answer to a question, which counts as given from now on.
+    /// Takes the prefetched reply to a query. Its resources pass to the caller.
     pub fn take(&mut self, question: &Question) -> Option<Answer> {
         let number = match (self.numbers.get(question), question) {
             (Some(number), _) => *number,
-            // Who may execute and read it may read it.
+            // A file opened for execution and reading also satisfies a plain read-only open.
             (
                 None,
                 Question::Open {
@@ -353,12 +355,12 @@ impl Early {
         }
     }
 
-    /// Files that have been opened by such answers since this was asked last, as far as home wants to know.
+    /// Returns the files opened using prefetched replies since the last call, at most `OPENED_TOLD`.
     pub fn take_opened(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.opened)
     }
 
-    /// The listing of a directory, which is wanted for longer then.
+    /// Returns a directory's prefetched listing and restarts its expiry timer.
     fn listing(&mut self, directory: u64) -> Option<(u64, &mut Listing)> {
         let number = *self.numbers.get(&Question::Names(directory))?;
         if self.held.get(&number)?.since != self.now
@@ -384,7 +386,8 @@ impl Early {
         Some(Ok(entry.as_bytes().to_vec()))
     }
 
-    /// What a listing gives from a cookie on, at most `size` bytes; with (`plus`) or without nodes. Those count as given.
+    /// Builds a `readdir` reply of at most `size` bytes from cookie `offset`. If `plus`, it includes inodes,
+    /// whose lookup references pass to the caller.
     pub fn list(&mut self, directory: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
         let (number, listing) = self.listing(directory)?;
         let (body, given) = listing.give(offset, size, plus)?;
@@ -397,7 +400,7 @@ impl Early {
         Some(body)
     }
 
-    /// Home's number of a file that is open for whoever will ask.
+    /// Returns home's handle for a file that home has opened speculatively.
     pub fn open_file(&self, node: u64) -> Option<u64> {
         let numbers = self.about.get(&node)?;
         numbers
@@ -426,7 +429,7 @@ impl Early {
         for number in numbers {
             let held = self.held.get_mut(&number);
             match held.map(|held| (held.question.node(), &mut held.said)) {
-                // Only an entry goes; the names are what they were.
+                // Drop only this inode's entries; the directory's names are unchanged.
                 Some((directory, Said::Listing(listing))) if directory != node => {
                     let count = listing.doubt(node);
                     back.extend(std::iter::repeat_n(Brought::Node(node), count));
@@ -438,7 +441,7 @@ impl Early {
         back
     }
 
-    /// Something of a node is not as it was.
+    /// Invalidates all prefetched replies about an inode. Returns the resources to release.
     pub fn doubt(&mut self, node: u64) -> Vec<Brought> {
         let mut back = self.drop_where(node, |_| true);
         for number in self.names.get(&node).cloned().unwrap_or_default() {
@@ -447,7 +450,8 @@ impl Early {
         back
     }
 
-    /// A name in a directory is not, nor are the directory's attributes; what other names in it are is known as before.
+    /// Invalidates one name and its directory's attributes; other names stay cached. Returns the resources to
+    /// release.
     pub fn doubt_name(&mut self, directory: u64, name: &[u8]) -> Vec<Brought> {
         let mut back = self.drop_where(directory, |question| *question != Question::Names(directory));
         if let Some(number) = self.numbers.get(&Question::Name(directory, name.into())) {
@@ -480,7 +484,7 @@ impl Early {
         back
     }
 
-    /// Nothing is.
+    /// Invalidates all prefetched replies. Returns the resources to release.
     pub fn doubt_all(&mut self) -> Vec<Brought> {
         self.numbers.clear();
         self.about.clear();
@@ -490,7 +494,7 @@ impl Early {
         held.into_values().flat_map(Held::into_brought).collect()
     }
 
-    /// Home says that something has changed.
+    /// Applies an invalidation from home. Returns the resources to release.
     pub fn changed(&mut self, change: &Change<'_>) -> Vec<Brought> {
         match change {
             Change::Everything => self.doubt_all(),
@@ -499,18 +503,20 @@ impl Early {
         }
     }
 
-    /// Guests change a file from now on, without waiting for home.
+    /// Drops and from now on rejects prefetched replies about a file that guests modify without waiting for
+    /// home.
     pub fn own(&mut self, node: u64) -> Vec<Brought> {
         self.own.insert(node);
         self.doubt(node)
     }
 
-    /// The kernel does not know a node any more.
+    /// Records that the kernel has forgotten an inode, so that prefetched replies about it are accepted
+    /// again.
     pub fn forgotten(&mut self, node: u64) {
         self.own.remove(&node);
     }
 
-    /// To be called every second: what nobody has wanted.
+    /// Expires unused replies and returns their resources. Call once per second.
     pub fn trim(&mut self) -> Vec<Brought> {
         self.now += 1;
         let mut back = Vec::new();
@@ -559,7 +565,7 @@ mod tests {
         assert_eq!(early.take(&name(1, "a")), Some(Ok(vec![1])));
         assert_eq!(early.take(&name(1, "a")), None);
         assert!(early.about.is_empty() && early.names.is_empty() && early.bytes == 0);
-        // The one before is given back.
+        // A duplicate reply releases the previous one.
         assert!(early.hold(open(7, true), Ok(vec![]), file(7, 40)).is_empty());
         assert_eq!(early.hold(open(7, true), Ok(vec![]), file(7, 41)), [file(7, 40)]);
         assert_eq!(early.open_file(7), Some(41));
@@ -586,7 +592,8 @@ mod tests {
         };
         assert_eq!(one.changed(&change), [Brought::Nothing]);
         assert_eq!(left(&one), 3);
-        // An entry has its node's attributes, and a directory's say who may use names in it.
+        // A lookup reply includes the inode's attributes, and a directory's attributes control access to its
+        // names.
         assert_eq!(
             one.changed(&Change::Attributes { node: 7 }),
             [Brought::Node(7), Brought::Node(8)]
@@ -632,8 +639,8 @@ mod tests {
         assert!(early.bytes <= BYTES_MAX && early.held.len() < 17);
     }
 
-    /// Answers come, are used, and go, at random. What home has counted is given or given back, each once, and nothing is used that has changed
-    /// since it came.
+    /// Inserts, uses and invalidates replies at random. Checks that each of home's references is consumed or
+    /// released exactly once, and that no stale reply is used.
     #[test]
     fn random_histories_keep_count() {
         for seed in 1..300u64 {
@@ -641,13 +648,13 @@ mod tests {
         }
     }
 
-    /// The versions of a small tree at home: nodes 1 to 4 are directories, 5 to 12 files.
+    /// A versioned model of a small tree at home: inodes 1 to 4 are directories, 5 to 12 are files.
     struct Home {
         random: u64,
-        /// Of each node's attributes and contents, and of each name.
+        /// The version of each inode's attributes and contents; `names` holds the version of each name.
         versions: HashMap<u64, u64>,
         names: HashMap<(u64, u64), u64>,
-        /// Lookups of nodes, and open files.
+        /// Lookup counts by inode; `open` holds the open file handles.
         counted: HashMap<u64, i64>,
         open: HashSet<u64>,
         handles: u64,
@@ -696,7 +703,7 @@ mod tests {
             handles: 0,
         };
         let mut early = Early::default();
-        // What is answered says which versions it is of: of its name, its directory's rights and its node.
+        // Each reply encodes the versions of its name, its directory's permissions and its inode.
         for _ in 0..400 {
             let directory = 1 + home.random(4);
             let (number, node) = (home.random(6), 5 + home.random(8));

@@ -1,4 +1,4 @@
-//! What home says: its replies, and what has changed.
+//! Updates the caches from home's replies and invalidations.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -22,10 +22,11 @@ use crate::fs::{OWN_DEVICES, Request, error_reply, lock};
 use crate::session::Shared;
 
 impl Coherent {
-    /// Something has changed at home. What the kernel has to be told is returned.
+    /// Applies an invalidation frame from home to the session's caches. Returns the invalidations for the
+    /// kernel.
     ///
     /// # Errors
-    /// It is not what home may say.
+    /// Fails if the payload is malformed.
     pub fn changed(&self, shared: &Shared, payload: &[u8]) -> Result<Vec<Notice>, LinkError> {
         let invalidation::News {
             changes,
@@ -95,7 +96,8 @@ impl Coherent {
         Ok(notices)
     }
 
-    /// A write of a guest, of which home's reply is not waited for, is in the stream: whatever home has said before does not know of it.
+    /// Updates the caches after a write-behind request has been sent. Home's earlier replies do not reflect
+    /// the write.
     pub fn sent_behind(&self, request: &Request<'_>) {
         let mut state = lock(&self.state);
         let node = request.header.node;
@@ -111,7 +113,8 @@ impl Coherent {
         }
     }
 
-    /// Home has answered, and said what it has left. The reply is made what the kernel is to get; with `passing` it is not to rely on it.
+    /// Updates the caches from home's reply and its post-operation attributes (`after`), and rewrites the
+    /// reply for the kernel. If `passing` (the reply overtakes an invalidation), makes it uncacheable.
     pub fn replied(
         &self,
         shared: &Arc<Shared>,
@@ -140,7 +143,7 @@ impl Coherent {
             return Delivery::Give(sent.inner);
         };
         if sent.opcode == Opcode::Write {
-            // Not all may have been written.
+            // The write may have been short.
             state.settled.forget(sent.node);
             state.drafts.forget(sent.node);
         }
@@ -172,7 +175,7 @@ impl Coherent {
             }
             return Delivery::Give(sent.inner);
         }
-        // Nobody waits for the reply to a file's closing.
+        // No caller waits for the reply to an asynchronous close.
         let is_own = unique & OWN_REQUEST != 0;
         if header.error != 0 {
             return match is_own {
@@ -207,7 +210,8 @@ impl Coherent {
                         && is_own_device(name, entry)
                         && state.kept.rely(directory, name, entry.node)
                     {
-                        // The world's own is mounted there, as long as home does not say that the name means something else.
+                        // The sandbox's own device stays mounted on this entry until home invalidates the
+                        // name.
                         entry.entry_valid = FOREVER_SECONDS;
                     }
                     state.kept.reach(entry.node, connection_of(unique));
@@ -311,7 +315,7 @@ impl Coherent {
         }
     }
 
-    /// Home has opened a file for one guest, or not: what has waited for that goes on.
+    /// Resumes or fails the requests that were waiting for home to open an unshared handle.
     fn go_on(
         &self,
         shared: &Arc<Shared>,
@@ -362,7 +366,7 @@ impl Coherent {
     }
 }
 
-/// Where and what a guest writes, if that is in the request and is written just as it is.
+/// Returns the offset and data of a write, if the data is inline and home writes it unchanged at that offset.
 fn plainly_written<'a>(request: &'a Request<'_>) -> Option<(u64, &'a [u8])> {
     let (write, data) = WriteRequest::ref_from_prefix(request.body()).ok()?;
     let other = write_flag::CACHE | write_flag::SHARED;
@@ -370,15 +374,16 @@ fn plainly_written<'a>(request: &'a Request<'_>) -> Option<(u64, &'a [u8])> {
     (is_plain && data.len() == write.size as usize).then_some((write.offset, data))
 }
 
-/// True for a device that holds nothing of home, and of which the world has its own.
+/// Returns whether an entry is a stateless device, such as `/dev/null`, that the sandbox provides locally.
 fn is_own_device(name: &[u8], entry: &EntryReply) -> bool {
     let Attributes { mode, device, .. } = entry.attributes;
     let major = device >> 8 & 0xfff;
     mode & libc::S_IFMT == libc::S_IFCHR && major == 1 && OWN_DEVICES.iter().any(|own| own.as_bytes() == name)
 }
 
-/// While the world is built the same names are looked up over and over, also where nothing is said to be valid. Those that something is mounted
-/// on stay what they are, and no guest is there before all of them have been.
+/// Makes an entry cacheable for at least a second during sandbox setup, which looks up the same names
+/// repeatedly, including uncacheable ones. This is safe because mount points do not change, and no guest
+/// starts before all mounts exist.
 fn believe_for_now(entry: &mut EntryReply) {
     const SECONDS: u64 = 1;
     if entry.node != 0 {

@@ -1,4 +1,5 @@
-//! Telling the node's kernel what a file is now: somebody in the world looks at it ([`crate::fs::looker`]), and gets the answer here.
+//! Refreshes a file's attributes in the node's kernel. A helper in the sandbox looks the file up
+//! ([`crate::fs::looker`]), and this module answers the lookup.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -12,29 +13,29 @@ use crate::fs::connections::connection_of;
 use crate::fs::looker::{LOOK_PREFIX, Looker};
 use crate::fs::{Outcome, Request, data_reply, lock};
 
-/// What is looked at.
+/// The state of the revalidation helper and its current lookup.
 #[derive(Debug, Default)]
 pub struct Revalidation {
-    /// There is somebody who looks.
+    /// The revalidation helper is available.
     begun: AtomicBool,
-    /// Who, as the world knows him; zero before the first look.
+    /// The helper's pid in the sandbox; zero before the first revalidation.
     process: AtomicU32,
-    /// A node, and what it is.
+    /// The inode being revalidated and its current attributes.
     at: Mutex<Option<(u64, Attributes)>>,
 }
 
 impl Revalidation {
-    /// Somebody will look when he is asked to.
+    /// Marks the revalidation helper as available.
     pub fn begin(&self) {
         self.begun.store(true, Ordering::SeqCst);
     }
 
-    /// Whether somebody looks. Before that there are no guests.
+    /// Returns whether the revalidation helper is available. No guests exist before it is.
     pub fn is_possible(&self) -> bool {
         self.begun.load(Ordering::SeqCst)
     }
 
-    /// Whether this is his question.
+    /// Returns whether a request is a lookup by the revalidation helper.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         request.opcode == Opcode::Lookup
             && request.header.pid == self.process.load(Ordering::SeqCst)
@@ -43,7 +44,7 @@ impl Revalidation {
 }
 
 impl Coherent {
-    /// Has the kernel ask what a file is, and waits until it knows.
+    /// Makes the kernel look up a file, and waits until it has received `attributes`.
     pub(super) fn look(&self, looker: &mut Looker, node: u64, attributes: Attributes) {
         if !lock(&self.state).kept.is_known(node) {
             return;
@@ -55,17 +56,18 @@ impl Coherent {
             looker.look(node, connections)
         });
         if let Err(error) = looked {
-            // The world is ending.
+            // The sandbox is shutting down.
             debug!("revalidating a file: {error}");
             self.looks.begun.store(false, Ordering::SeqCst);
         }
         *lock(&self.looks.at) = None;
     }
 
-    /// The answer. It is not to be relied on: who wants to know more than a file's length asks for it.
+    /// Answers the revalidation helper's lookup. The reply is uncacheable, so the kernel asks again for
+    /// anything but the file size.
     ///
     /// # Errors
-    /// `ENOENT` if the kernel has forgotten the node.
+    /// `ENOENT` if the kernel has forgotten the inode.
     pub fn looked_at(&self, request: &Request<'_>) -> Result<Outcome, i32> {
         let node = std::str::from_utf8(request.name()?)
             .ok()

@@ -1,10 +1,12 @@
-//! Attributes that guests set, and that home is certain to set: nobody has to wait for it.
+//! Answers attribute changes that are certain to succeed without waiting for home.
 //!
-//! A program that writes a file anew says at the end what its mode, owner and times are to be. All of these are its to give; so they go home behind what it
-//! has written ([`behind`](crate::fs::write_behind)), and the kernel is told what comes of them.
+//! A program that writes a new file often sets its mode, owner and times at the end. These changes are sent
+//! to home asynchronously after its writes ([`write_behind`](crate::fs::write_behind)), and the kernel
+//! receives the predicted attributes.
 //!
-//! This is done only for the file's owner or root, without set-id bits, and for a new owner only if home has changed a file's owner to that one
-//! before. Three of six round trips for a file of an unpacked archive were these.
+//! This is done only for the file's owner or root, without set-ID bits, and for a new owner only if home has
+//! changed a file to that owner before. It saves three of the six round trips per file when unpacking an
+//! archive.
 
 use std::time::Instant;
 
@@ -17,12 +19,12 @@ use super::{Coherent, early_answers, lock};
 use crate::fs::Request;
 use crate::session::Shared;
 
-/// Most owners that are remembered.
+/// Maximum number of remembered owners to which a `chown` has succeeded.
 const OWNERS_MAX: usize = 1 << 10;
 
 const OWNER: u32 = set_flag::UID | set_flag::GID;
 
-/// What can be set without asking; the owner under conditions.
+/// The attributes that can be set without waiting for home. Owner changes have further conditions.
 const CERTAIN: u32 = OWNER
     | set_flag::MODE
     | set_flag::ACCESS_TIME
@@ -30,16 +32,17 @@ const CERTAIN: u32 = OWNER
     | set_flag::MODIFY_TIME
     | set_flag::MODIFY_TIME_NOW
     | set_flag::HANDLE
-    // The kernel says it with each new owner.
+    // The kernel sets this flag on every change of owner.
     | set_flag::KILL_SUIDGID;
 
-/// Set-id and sticky bits: home may leave them out.
+/// The set-ID and sticky bits, which home may silently clear.
 const SPECIAL_BITS: u32 = 0o7000;
 
-/// Owners and groups that home has given files when root asked for it.
+/// The uid and gid pairs to which a `chown` has succeeded at home, so that root can use them again without
+/// waiting.
 pub(super) type Given = std::collections::HashSet<(u32, u32)>;
 
-/// What is left of a file's attributes when they have been set, if it is certain that they can be.
+/// Predicts a file's attributes after `set`. Returns `None` unless the change is certain to succeed.
 fn after(
     caller: &RequestHeader,
     before: &Attributes,
@@ -84,13 +87,13 @@ fn after(
     Some(attributes)
 }
 
-/// Whether a request gives a file to somebody.
+/// Returns whether a request sets a file's owner or group.
 pub(super) fn gives(set: &SetAttributesRequest) -> bool {
     set.valid & OWNER != 0
 }
 
 impl State {
-    /// Home has given a file to somebody.
+    /// Records the owner and group of a successful `chown` at home.
     pub(super) fn given(&mut self, attributes: &Attributes) {
         if self.given.len() >= OWNERS_MAX {
             self.given.clear();
@@ -106,7 +109,8 @@ impl State {
 }
 
 impl Coherent {
-    /// What a file's attributes will be when a request to set them has been served, if it is certain that it can be.
+    /// Predicts the attributes that result from a `SETATTR` request. Returns `None` unless it is certain to
+    /// succeed.
     pub fn will_be(&self, request: &Request<'_>) -> Option<Attributes> {
         if request.opcode != Opcode::SetAttributes || !self.is_common(&request.header) {
             return None;
@@ -114,12 +118,13 @@ impl Coherent {
         lock(&self.state).will_be(request)
     }
 
-    /// Such a request is in the stream: whatever home has said before does not know of it.
+    /// Updates the caches after an asynchronous `SETATTR` request has been sent. Home's earlier replies do
+    /// not reflect the change.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {
             let mut state = lock(&self.state);
-            // Home may have said meanwhile that it has changed.
+            // Home may have invalidated the attributes since they were predicted.
             let holds = state
                 .will_be(request)
                 .is_some_and(|now| now.as_bytes() == attributes.as_bytes());
@@ -202,13 +207,13 @@ mod tests {
     fn files_are_given_to_whom_home_has_given_some() {
         let mut given = Given::new();
         let owner = set(set_flag::UID | set_flag::GID);
-        // Nothing changes.
+        // The owner is unchanged.
         assert!(by(USER, &file(USER), &owner, &given).is_some());
         assert!(by(0, &file(0), &owner, &given).is_none());
         given.insert((USER, USER));
         let after = by(0, &file(0), &owner, &given).unwrap();
         assert_eq!((after.uid, after.gid), (USER, USER));
-        // Root's word does not count for others.
+        // A `chown` that succeeded for root may still fail for other users.
         assert!(by(7, &file(7), &owner, &given).is_none());
         let special = Attributes {
             mode: libc::S_IFREG | 0o4755,

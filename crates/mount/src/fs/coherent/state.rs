@@ -1,4 +1,5 @@
-//! What is known, in one place: what home has said, and since when guests have changed something of it.
+//! The combined state of all caches, with the counters that detect races between home's replies and guests'
+//! changes.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -20,34 +21,34 @@ use super::setting::Given;
 use super::status::Births;
 use super::touched::Touched;
 
-/// Most bytes of links that are remembered.
+/// Maximum total size of cached symbolic link targets.
 pub(super) const LINKS_BYTES_MAX: usize = 8 << 20;
 
-/// Most nodes of which it is remembered when guests changed or read them.
+/// Maximum number of inodes whose last change or read is tracked individually.
 const CHANGED_MAX: usize = 1 << 14;
 
-/// Where what a program may do is kept, for which the kernel asks before it writes to a file.
+/// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
 pub(super) const CAPABILITIES: &[u8] = b"security.capability";
 
-/// A request that home has been asked.
+/// A request that has been sent to home and awaits its reply.
 #[derive(Debug)]
 pub(super) struct Sent {
-    /// The asking thread, as the world knows it.
+    /// The calling thread's ID in the sandbox's pid namespace.
     pub(super) inner: u32,
     pub(super) opcode: Opcode,
     pub(super) node: u64,
     pub(super) means: Means,
-    /// What it changes.
+    /// The names and inodes that the request modifies.
     pub(super) touched: Touched,
-    /// How many changes had been asked for or made.
+    /// The value of the change counter when the request was sent.
     pub(super) changes: u64,
 }
 
-/// When something was last done to nodes, in numbers of [`State::changes`].
+/// The time of each inode's last change or read, as a value of [`State::changes`].
 #[derive(Debug, Default)]
 struct Last {
     by_node: HashMap<u64, u64>,
-    /// For all others it was not after this.
+    /// Upper bound for all inodes that are not in `by_node`.
     others: u64,
 }
 
@@ -79,22 +80,25 @@ pub(super) struct State {
     pub(super) drafts: Drafts,
     pub(super) births: Births,
     pub(super) given: Given,
-    /// Counts changes that guests have asked for, and those that home has made; and reads likewise.
+    /// Logical clock that advances when a guest's change or read is sent to home, and again when home
+    /// replies.
     pub(super) changes: u64,
-    /// The last change of each node.
+    /// The time of each inode's last change.
     changed: Last,
-    /// The last read.
+    /// The time of each inode's last read.
     read: Last,
-    /// Targets of links, by node, and the sum of their lengths.
+    /// Cached symbolic link targets by inode; `links_bytes` is their total length.
     pub(super) links: HashMap<u64, Box<[u8]>>,
     pub(super) links_bytes: usize,
     pub(super) sent: HashMap<u64, Sent>,
-    /// Requests that wait until home has opened a file, by the session's number of that: for locks, and what was promised.
+    /// Requests waiting for home to open a file (for a lock or an asynchronous open), by session-local
+    /// handle.
     pub(super) waiting: HashMap<u64, Vec<(Opcode, Vec<u8>)>>,
 }
 
 impl State {
-    /// A guest changes something: when home is asked to, and when it has answered.
+    /// Invalidates the cached state that a guest's request modifies. Call both when the request is sent and
+    /// when home replies.
     pub(super) fn touch(&mut self, touched: &Touched) -> Vec<Brought> {
         if !touched.is_something() {
             return Vec::new();
@@ -113,26 +117,30 @@ impl State {
         touched.doubt(&mut self.early, &mut self.settled)
     }
 
-    /// Whether no guest has changed a node, nor has home done it for one, since a request that was made at this number of changes.
+    /// Returns whether no change to an inode has been sent or answered since the change counter had the value
+    /// `changes`.
     pub(super) fn is_fresh(&self, node: u64, changes: u64) -> bool {
         !self.changed.is_after(node, changes)
     }
 
-    /// A guest reads: when home is asked to, and when it has answered.
+    /// Records a guest's read. Call both when the request is sent and when home replies.
     pub(super) fn read(&mut self, node: u64) {
         self.changes += 1;
         self.read.note(node, self.changes);
         self.settled.read(node);
     }
 
-    /// Whether the time of access may not be as home said in answer to a request that was made at this number of changes: a guest has read meanwhile.
+    /// Returns whether the access time in `attributes` may be stale, because a guest has read the inode since
+    /// the change counter had the value `changes`.
     pub(super) fn is_read(&self, node: u64, attributes: &Attributes, changes: u64) -> bool {
         attributes.flags & ATTRIBUTES_SETTLED == 0 && self.read.is_after(node, changes)
     }
 
-    /// Home has said what a node is, to a request that was made at this number of changes.
+    /// Caches the attributes in a reply from home. `changes` is the change counter at the time of the
+    /// request.
     pub(super) fn learn(&mut self, node: u64, attributes: &mut Attributes, lasting: bool, changes: u64) {
-        // What guests change meanwhile home tells others, and it may have looked before.
+        // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
+        // session's own changes.
         let lasting = lasting && self.is_fresh(node, changes);
         self.settle(node, attributes, lasting, changes);
         attributes.flags &= !ATTRIBUTES_SETTLED;
@@ -145,7 +153,8 @@ impl State {
         }
     }
 
-    /// Home has said what a change has left of a node, which was asked for at this number of changes, and that it says when that changes.
+    /// Caches post-operation attributes, which stay valid until home invalidates them. `changes` is the
+    /// change counter at the time of the request.
     pub(super) fn learn_after(&mut self, after: &After, changes: u64) {
         if !self.kept.is_known(after.node) {
             return;
@@ -154,7 +163,7 @@ impl State {
         self.kept.looked_at(after.node, true);
         self.births.learn_after(after);
         if after.flags & EMPTY != 0 {
-            // Nothing was known of it before.
+            // Nothing was cached for this directory before, so there is nothing to release.
             let _ = self.early.hold_listing(after.node, Listing::nothing());
         }
         if after.flags & PLAIN != 0 {
@@ -164,8 +173,8 @@ impl State {
         }
     }
 
-    /// Home has opened a file; `reply` says how. If there is nothing in it, what guests write to it is all that there is, as long as home says that its
-    /// contents may be kept. `fresh`: what the file is, as home has just seen it.
+    /// Starts caching guests' writes to a newly opened file, if it is empty and the open `reply` declares it
+    /// cacheable. `fresh` holds the reply's post-operation attributes.
     pub(super) fn begin_draft(&mut self, node: u64, reply: &[u8], fresh: &[&After]) {
         let Ok((open, _)) = OpenReply::read_from_prefix(reply) else {
             return;
@@ -180,7 +189,7 @@ impl State {
         }
     }
 
-    /// A guest has removed a name, and home says when there is one again.
+    /// Caches a negative entry for a name that a guest has removed. Home must be watching the directory.
     pub(super) fn is_gone(&mut self, directory: u64, name: Box<[u8]>) {
         let nothing = EntryReply {
             entry_valid: FOREVER_SECONDS,
@@ -188,7 +197,7 @@ impl State {
         };
         let question = prefetch::Question::Name(directory, name);
         let answer = Ok(nothing.as_bytes().to_vec());
-        // It takes the place of no other: the name was in doubt.
+        // The name has already been invalidated, so no entry is replaced.
         let _ = self.early.hold(question, answer, Brought::Nothing);
     }
 
@@ -225,7 +234,7 @@ mod tests {
         let asked = state.changes;
         state.learn(7, &mut attributes.clone(), true, asked);
         assert_eq!(known(&state), (true, true));
-        // What no reading changes is so all the same.
+        // Attributes that reads cannot change are cached despite the race.
         state.read(7);
         let mut settled = Attributes {
             flags: ATTRIBUTES_SETTLED,

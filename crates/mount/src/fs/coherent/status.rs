@@ -1,5 +1,5 @@
-//! What `statx` shows: attributes, and when a file was made. The kernel asks for the latter once for each file, whatever it knows, and there are programs
-//! that want to know it of each.
+//! Answers `statx` from cached attributes and birth times. The kernel requests the birth time once per file
+//! even if it has valid attributes, and some programs query it for every file.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use afield_link::post_op::{After, BORN};
 
 use crate::fs::Request;
 
-/// Most nodes of which it is known when they were made. With more, all are forgotten.
+/// Maximum number of cached birth times. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
 /// `STATX_BASIC_STATS` and `STATX_BTIME`.
@@ -19,14 +19,14 @@ const BIRTH: u32 = 0x800;
 /// `AT_STATX_FORCE_SYNC`.
 const FORCED: u32 = 0x2000;
 
-/// Times of birth, which never change.
+/// Cached birth times by inode. They never change.
 #[derive(Debug, Default)]
 pub(super) struct Births {
     of: HashMap<u64, StatxTime>,
 }
 
 impl Births {
-    /// Home has said what a change has left of a node.
+    /// Caches the birth time in post-operation attributes, if present.
     pub(super) fn learn_after(&mut self, after: &After) {
         if after.flags & BORN != 0 {
             let time = StatxTime {
@@ -38,7 +38,7 @@ impl Births {
         }
     }
 
-    /// Home has said what it is.
+    /// Caches the birth time in a `statx` reply, if present.
     pub(super) fn learn(&mut self, node: u64, reply: &StatxReply) {
         if reply.statx.mask & BIRTH != 0 {
             self.insert(node, reply.statx.btime);
@@ -52,12 +52,12 @@ impl Births {
         self.of.insert(node, time);
     }
 
-    /// The kernel does not know a node any more.
+    /// Drops the birth time of an inode that the kernel has forgotten.
     pub(super) fn forget(&mut self, node: u64) {
         self.of.remove(&node);
     }
 
-    /// What is to be said of a node with these attributes, if it is known when it was made.
+    /// Builds a `statx` reply from `attributes`, if the inode's birth time is cached.
     pub(super) fn reply(&self, node: u64, attributes: &Attributes) -> Option<StatxReply> {
         let btime = *self.of.get(&node)?;
         let time = |seconds: u64, nanoseconds: u32| StatxTime {
@@ -88,7 +88,8 @@ impl Births {
     }
 }
 
-/// Whether a request wants nothing but what is told without being asked, and need not have it from home.
+/// Returns whether a `statx` request can be served from the cache: it wants only basic attributes and the
+/// birth time, and does not force a sync.
 pub(super) fn is_plain(request: &Request<'_>) -> bool {
     request
         .record::<StatxRequest>()

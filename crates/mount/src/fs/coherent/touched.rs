@@ -1,4 +1,5 @@
-//! What a request of a guest changes, as far as that puts in doubt what home has answered early: pure.
+//! Determines what a guest's request modifies, in order to invalidate prefetched replies and cached
+//! attributes. Does no I/O.
 
 use afield_abi::fuse::{CopyRangeRequest, LinkRequest, Opcode, OpenRequest, WriteRequest, write_flag};
 
@@ -8,23 +9,23 @@ use super::kept::Kept;
 use super::prefetch::{Brought, Early};
 use crate::fs::Request;
 
-/// What is changed.
+/// The names and inodes that a request modifies.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// Names, with their directories.
+    /// The modified names, each with its directory.
     names: Vec<(u64, Box<[u8]>)>,
-    /// Attributes of these.
+    /// Inodes whose attributes change.
     nodes: Vec<u64>,
-    /// Contents of these, perhaps without waiting for home.
+    /// Inodes that are modified directly, possibly without waiting for home.
     own: Vec<u64>,
-    /// A file's contents, up to this place.
+    /// The inode and end offset of a write at a known position.
     written: Option<(u64, u64)>,
-    /// It is not known what.
+    /// The affected inodes are unknown, so everything must be invalidated.
     all: bool,
 }
 
 impl Touched {
-    /// By a request that means this.
+    /// Determines what a request modifies, given its classification `means`.
     pub(super) fn by(request: &Request<'_>, means: &Means, kept: &Kept) -> Self {
         let node = request.header.node;
         let mut touched = Self::default();
@@ -41,7 +42,7 @@ impl Touched {
                 touched.own.push(node);
                 if let Ok(write) = request.record::<WriteRequest>()
                     && write.flags & libc::O_APPEND as u32 == 0
-                    // Home cuts off what is beyond the end.
+                    // Writeback never extends a file: home truncates it at the end of the file.
                     && write.write_flags & write_flag::CACHE == 0
                     && let Some(end) = write.offset.checked_add(u64::from(write.size))
                 {
@@ -86,7 +87,7 @@ impl Touched {
         touched
     }
 
-    /// By who sets a node's attributes.
+    /// Returns the modifications made by setting an inode's attributes.
     pub(super) fn set(node: u64) -> Self {
         Self {
             own: vec![node],
@@ -94,7 +95,8 @@ impl Touched {
         }
     }
 
-    /// A name; with `changes` what it means is changed as well.
+    /// Adds a name and its cached inode. `changes` means that the inode is modified too, so everything is
+    /// invalidated if it is unknown.
     fn name(&mut self, directory: u64, name: &[u8], kept: &Kept, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.meaning(directory, name) {
@@ -104,28 +106,29 @@ impl Touched {
         }
     }
 
-    /// Whether it is anything.
+    /// Returns whether the request modifies anything.
     pub fn is_something(&self) -> bool {
         *self != Self::default()
     }
 
-    /// All whose attributes are not as they were, as far as that is known.
+    /// Returns all inodes whose attributes are known to change.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         let directories = self.names.iter().map(|(directory, _)| directory);
         directories.chain(&self.nodes).chain(&self.own).copied()
     }
 
-    /// Whether it is only written to, at a place that is known.
+    /// Returns whether the only modification of `node` is a write at a known offset.
     pub fn writes(&self, node: u64) -> bool {
         self.written.is_some_and(|(written, _)| written == node)
     }
 
-    /// Whether anything may be changed.
+    /// Returns whether the request may affect any inode at all.
     pub fn is_all(&self) -> bool {
         self.all
     }
 
-    /// Puts it in doubt: before home is asked, and when it has answered.
+    /// Invalidates the affected prefetched replies and attributes. Call both before the request is sent and
+    /// when home replies.
     pub fn doubt(&self, early: &mut Early, settled: &mut Settled) -> Vec<Brought> {
         for node in self.nodes() {
             match self.written {

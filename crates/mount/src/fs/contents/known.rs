@@ -1,4 +1,4 @@
-//! What is known of one file's contents.
+//! The size, piece hashes and read-ahead state of one file.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -11,37 +11,37 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use super::readahead::Readahead;
 use super::{Wanted, lock};
 
-/// What of the node's own system can be the same as home's.
+/// The directory in which the node may have files identical to home's.
 const SYSTEM: &str = "/usr/";
 
-/// The same file in the node's own system.
+/// The node's own installed copy of a home file.
 #[derive(Debug)]
 enum Local {
-    /// There may be one, at this path below [`SYSTEM`].
+    /// A copy may exist at this path relative to [`SYSTEM`].
     Possible(Vec<u8>),
-    /// It is there, and has been the same as far as it was compared.
+    /// The copy is open, and all pieces compared so far have matched.
     There(File),
-    /// There is none.
+    /// There is no usable copy.
     None,
 }
 
-/// Contents, as home has described them. What describes other contents is another value.
+/// Home's description of one version of a file's contents. Each new version gets a new instance.
 #[derive(Debug)]
 pub struct Known {
     size: u64,
-    /// By piece.
+    /// The hash of each piece of the file, where known.
     hashes: Mutex<Box<[Option<Hash>]>>,
     local: Mutex<Local>,
-    /// What is on its way, and which reads wait for it.
+    /// The pieces in flight and the reads waiting for them.
     pub readahead: Mutex<Readahead<Wanted>>,
-    /// The disk has not all of it.
+    /// At least one piece was missing from the disk cache.
     absent: AtomicBool,
-    /// It says nothing about the file any more.
+    /// This description of the file has been invalidated.
     ended: AtomicBool,
 }
 
 impl Known {
-    /// A file of `size` bytes, which is at `path` if the node's system has it, too.
+    /// Describes a file of `size` bytes. `path` is where the node may have its own copy.
     pub fn new(size: u64, path: &[u8]) -> Self {
         let local = match path.strip_prefix(SYSTEM.as_bytes()) {
             Some(path) => Local::Possible(path.to_vec()),
@@ -57,49 +57,50 @@ impl Known {
         }
     }
 
-    /// Bytes of the file.
+    /// Returns the file size in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Pieces of the file.
+    /// Returns the number of pieces in the file.
     pub fn piece_count(&self) -> usize {
         piece_count(self.size) as usize
     }
 
-    /// The contents are others now, or may be.
+    /// Invalidates this description because the file may have changed.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
-    /// Whether they are.
+    /// Returns whether this description has been invalidated.
     pub fn is_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
 
-    /// A piece was looked for on the disk in vain.
+    /// Records a disk cache miss for a piece of this file.
     pub fn note_absent(&self) {
         self.absent.store(true, Ordering::Relaxed);
     }
 
-    /// Whether one was.
+    /// Returns whether any piece of this file has missed the disk cache.
     pub fn is_absent(&self) -> bool {
         self.absent.load(Ordering::Relaxed)
     }
 
-    /// The hash of a piece.
+    /// Returns the hash of a piece, if known.
     pub fn hash_of(&self, index: u64) -> Option<Hash> {
         *lock(&self.hashes).get(index as usize)?
     }
 
-    /// Home has told all hashes.
+    /// Stores the hashes of all pieces, as sent by home.
     pub fn told(&self, hashes: &[Hash]) {
         for (slot, hash) in lock(&self.hashes).iter_mut().zip(hashes) {
             *slot = Some(*hash);
         }
     }
 
-    /// Whether what home says now is nothing else than what it has said before. If it says nothing about what is in it, that still holds.
+    /// Returns whether a new description from home matches this one. If it has neither hashes nor data, only
+    /// the size is compared.
     pub fn is_as(&self, said: &Contents<'_>) -> bool {
         let is_known = |told: &[Hash]| {
             let known = lock(&self.hashes);
@@ -113,7 +114,8 @@ impl Known {
             }
     }
 
-    /// A piece that has come has this hash. False if it is another than home has told: what came belongs to other contents.
+    /// Records the hash of a received piece. Returns false if it differs from the known hash, meaning that
+    /// the piece belongs to another version of the file.
     pub fn learn(&self, index: u64, hash: &Hash) -> bool {
         match lock(&self.hashes).get_mut(index as usize) {
             Some(slot) => slot.get_or_insert(*hash) == hash,
@@ -121,11 +123,12 @@ impl Known {
         }
     }
 
-    /// The hashes of the pieces with `size` bytes at `offset`, as far as the file goes, if all are known.
+    /// Returns the indices and hashes of the pieces that cover `size` bytes at `offset`, up to the end of the
+    /// file. Returns `None` if any hash is unknown.
     pub fn hashes(&self, offset: u64, size: usize) -> Option<Vec<(u64, Hash)>> {
         let end = offset.checked_add(size as u64)?.min(self.size);
         if offset >= end {
-            // Nothing is there.
+            // The range is empty or beyond the end of the file.
             return Some(Vec::new());
         }
         let hashes = lock(&self.hashes);
@@ -135,17 +138,17 @@ impl Known {
             .collect()
     }
 
-    /// Bytes of a piece.
+    /// Returns the length of a piece in bytes.
     fn bytes_of(&self, index: u64) -> usize {
         let begin = index * PIECE_BYTES as u64;
         self.size.saturating_sub(begin).min(PIECE_BYTES as u64) as usize
     }
 
-    /// The whole pieces in `bytes` from the file's offset `from`.
+    /// Returns the complete pieces in `bytes`, which starts at file offset `from`.
     pub fn whole_pieces<'a>(&self, from: u64, bytes: &'a [u8]) -> impl Iterator<Item = (u64, &'a [u8])> {
         let first = from.div_ceil(PIECE_BYTES as u64);
         let skipped = (first.saturating_mul(PIECE_BYTES as u64) - from) as usize;
-        // More than the file has: it is not this file as it was described.
+        // Data beyond the described size comes from another version of the file.
         let fits = from.saturating_add(bytes.len() as u64) <= self.size;
         let pieces = bytes.get(skipped..).filter(|_| fits).unwrap_or_default();
         (first..)
@@ -153,12 +156,12 @@ impl Known {
             .filter(|(index, piece)| piece.len() == self.bytes_of(*index))
     }
 
-    /// Whether the node's system has the file.
+    /// Returns whether the node's own installed copy of the file is in use.
     pub fn is_local(&self) -> bool {
         matches!(*lock(&self.local), Local::There(_))
     }
 
-    /// A piece from the node's own system.
+    /// Reads a piece from the node's own installed copy of the file, if its hash matches.
     pub fn local(&self, index: u64, wanted: &Hash) -> Option<Vec<u8>> {
         let mut local = lock(&self.local);
         if let Local::Possible(path) = &*local {
@@ -170,13 +173,14 @@ impl Known {
         if read.is_ok() && hash(&piece) == *wanted {
             return Some(piece);
         }
-        // Another version: it is not worth looking further.
+        // The local copy is a different version; do not try it again.
         *local = Local::None;
         None
     }
 }
 
-/// The file at a path below [`SYSTEM`], if everybody on this machine may read it and only root may change it.
+/// Opens a file below [`SYSTEM`] if it has the given size, is readable by all users and is writable only by
+/// root.
 fn open(path: &[u8], size: u64) -> Option<File> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let system = rustix::fs::open(SYSTEM, flags, Mode::empty()).ok()?;

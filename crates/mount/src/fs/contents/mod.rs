@@ -1,23 +1,22 @@
-//! Reads of home's files that are answered without asking home: from what the node has kept, or has in its own system.
+//! Serves reads of home's files from the node's content cache or from identical files installed on the node.
 //!
-//! Home says with its reply to an open what is in a file (its pieces' hashes, or all of it), if it watches the contents. Until it says
-//! that they have changed, a read is answered here as far as the pieces are at hand. What has to be asked for is asked for in whole
-//! pieces, and kept.
+//! If home watches a file's contents, its reply to an open includes the hashes of the file's pieces, or the
+//! whole file. Until home invalidates the contents, reads are served locally where the pieces are available.
+//! Missing data is fetched in whole pieces and cached.
 //!
-//! A file that this session has opened for writing, or has cut, is home's alone from then on: what home says of its contents may have
-//! been overtaken by what was written.
+//! Once this session has opened a file for writing or truncated it, all reads of it go to home, because
+//! home's description may predate the writes.
 //!
-//! Who reads a file from one end to the other has home asked for what follows before the kernel asks for it.
-//!
-//! | thread | does |
+//! | thread | task |
 //! |---|---|
-//! | file door | answers from memory, or hands on |
-//! | contents (two) | answer from the disk |
-//! | keeper | hashes what has come, and wakes who waits for it |
-//! | disk | writes it to the disk |
+//! | FUSE server | serves reads from memory, or passes them on |
+//! | `contents` (two) | serve reads from disk |
+//! | `keeper` | hashes received data and wakes waiting reads |
+//! | `disk` | writes received pieces to disk |
 //!
-//! Read-ahead for a sequential reader grows from 256 KiB to 8 MiB, by reads that nobody waits for and that are cut so that other traffic
-//! passes. It takes the place of a larger read-ahead of the kernel's, which an ordinary user cannot set.
+//! Sequential reads trigger read-ahead, whose window grows from 256 KiB to 8 MiB. Its requests are
+//! asynchronous, and are split so that other traffic can pass. It substitutes for a larger kernel read-ahead,
+//! which an unprivileged user cannot configure.
 
 mod known;
 mod pool;
@@ -49,79 +48,82 @@ use known::Known;
 use pool::Pool;
 use queue::Queue;
 
-/// Threads that read the disk.
+/// Number of threads that read from the disk cache.
 const READERS: usize = 2;
 
-/// Most reads that wait for them; more go to home.
+/// Maximum number of reads queued for the disk threads. Further reads go to home.
 const READS_MAX: usize = 256;
 
-/// Most bytes that wait to be kept; more are not kept.
+/// Maximum number of bytes queued for caching. Further data is not cached.
 const KEPT_BYTES_MAX: usize = 32 << 20;
 
-/// Most bytes that are asked for ahead at a time: less than the pool holds, or it would be for nothing.
+/// Maximum number of read-ahead bytes in flight. Smaller than the memory pool, which would otherwise evict
+/// them before use.
 const FLYING_BYTES_MAX: usize = 16 << 20;
 
-/// The same for what will be needed to start a program: it is on the disk when the pool has no room for it.
+/// Maximum number of bytes in flight when prefetching for program startup. Pieces evicted from the memory
+/// pool remain on disk.
 const STARTING_BYTES_MAX: usize = 32 << 20;
 
-/// How long a session's end waits for a disk that hangs. What is left to write is bounded by [`KEPT_BYTES_MAX`], so that other disks are done
-/// long before.
+/// How long session shutdown waits for a hung disk. Pending writes are bounded by [`KEPT_BYTES_MAX`], so a
+/// working disk finishes much sooner.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Bits of the numbers of requests that nobody has made: they are the session's own, and this door's.
+/// Request ID bits that mark read-ahead requests, which this module issues rather than the kernel.
 const OWN_REQUEST: u64 = 3 << 61;
 
-/// Most hashes that are remembered, over all files.
+/// Maximum number of piece hashes in memory, across all files.
 const HASHES_MAX: usize = 1 << 20;
 
-/// A read of less than this from a file of more than [`SMALL_BYTES`] is not made larger: whoever reads so seeks about.
+/// Smaller reads from a file larger than [`SMALL_BYTES`] count as random access and are not expanded to whole
+/// pieces.
 const WIDENED_BYTES_MIN: usize = 16 << 10;
 const SMALL_BYTES: u64 = 1 << 20;
 
-/// What is known of a file.
+/// The caching state of a file's contents.
 #[derive(Debug)]
 enum State {
-    /// This session has written to it, or could have.
+    /// This session may have written to the file, so the cache is bypassed.
     Written,
-    /// What home has said.
+    /// Home has described the file's contents.
     Known(Arc<Known>),
 }
 
 #[derive(Debug, Default)]
 struct Table {
     files: HashMap<u64, State>,
-    /// Hashes of all files, of those that are gone as well.
+    /// Number of piece hashes added since the table was last cleared, including those of removed files.
     hashes: usize,
 }
 
-/// A read of a file whose contents are known.
+/// A read of a file whose contents home has described.
 #[derive(Debug)]
 pub struct Reading {
     unique: u64,
     known: Arc<Known>,
     offset: u64,
     size: usize,
-    /// Where what is asked of home begins.
+    /// The start offset of the request sent to home.
     from: u64,
-    /// The pieces that are asked for, if it is whole pieces.
+    /// The pieces requested from home; empty unless the read was expanded to whole pieces.
     pieces: Range<u64>,
 }
 
-/// Pieces that are asked for ahead.
+/// A range of a file's pieces that is being fetched from home.
 #[derive(Debug)]
 pub struct Flight {
     known: Arc<Known>,
     pieces: Range<u64>,
 }
 
-/// A read that is to be answered from the disk or what is on its way, with the request for home if neither has it.
+/// A read to be served from disk or from pieces in flight, with the request to send to home on a miss.
 #[derive(Debug)]
 pub struct Wanted {
     reading: Reading,
     request: Vec<u8>,
 }
 
-/// What has come from home: bytes of a file, after `head` others.
+/// File data received from home. The data starts at index `head` of `bytes`.
 #[derive(Debug)]
 struct Came {
     flight: Flight,
@@ -130,27 +132,27 @@ struct Came {
     head: usize,
 }
 
-/// Pieces for the disk: where they are in these bytes.
+/// Pieces to write to disk, as ranges of `bytes`.
 #[derive(Debug)]
 struct Kept {
     pieces: Vec<(Hash, Range<usize>)>,
     bytes: Vec<u8>,
 }
 
-/// What becomes of a read.
+/// How the content cache handles a read.
 #[derive(Debug)]
 pub enum Step {
-    /// This is the reply.
+    /// The read was served from memory with this reply.
     Reply(Vec<u8>),
-    /// It is being answered.
+    /// Another thread will answer the read.
     Later,
-    /// Home is to be asked; what it says is for [`Contents::came`].
+    /// Send the read to home, and pass the reply to [`Contents::came`].
     Ask(Reading),
-    /// It is nobody's concern here.
+    /// The content cache does not handle this read.
     Pass,
 }
 
-/// What is at hand of home's files.
+/// The node's memory and disk cache of home's file contents.
 #[derive(Debug)]
 pub struct Contents {
     store: Store,
@@ -159,15 +161,15 @@ pub struct Contents {
     wanted: Queue<Wanted>,
     came: Queue<Came>,
     kept: Queue<Kept>,
-    /// Bytes that are asked for ahead.
+    /// Number of read-ahead bytes in flight.
     flying_bytes: AtomicUsize,
     next: AtomicU64,
-    /// Nothing more can be kept.
+    /// A write to the disk cache has failed, so no more pieces are stored.
     full: AtomicBool,
 }
 
 impl Contents {
-    /// What a store has.
+    /// Creates a content cache backed by `store`.
     pub fn new(store: Store) -> Self {
         Self {
             store,
@@ -182,7 +184,7 @@ impl Contents {
         }
     }
 
-    /// Takes note of a request that may change a file.
+    /// Disables caching for a file if the request opens it for writing or truncates it.
     pub fn note(&self, request: &Request<'_>) {
         let writes = match request.opcode {
             Opcode::Open => request.record::<OpenRequest>().is_ok_and(|open| {
@@ -198,17 +200,17 @@ impl Contents {
         }
     }
 
-    /// A file may be changed by this session from now on.
+    /// Disables caching for a file that this session may modify.
     pub fn written(&self, node: u64) {
         end(lock(&self.table).files.insert(node, State::Written));
     }
 
-    /// The kernel forgets a file.
+    /// Drops the state of a file that the kernel has forgotten.
     pub fn forget(&self, node: u64) {
         end(lock(&self.table).files.remove(&node));
     }
 
-    /// Home says that a file's contents are not what they were.
+    /// Invalidates the description of a file whose contents have changed at home.
     pub fn changed(&self, node: u64) {
         let mut table = lock(&self.table);
         if let Some(State::Known(_)) = table.files.get(&node) {
@@ -216,12 +218,13 @@ impl Contents {
         }
     }
 
-    /// Home says that nothing is what it was.
+    /// Invalidates the descriptions of all files.
     pub fn all_changed(&self) {
         lock(&self.table).forget_known();
     }
 
-    /// Takes what home says of the contents out of its reply to an open (a body that begins with an [`OpenReply`]).
+    /// Records the content description that follows the [`OpenReply`] in home's reply to an open, and strips
+    /// it from `reply`.
     pub fn opened(&self, node: u64, reply: &mut Vec<u8>, read_only: bool) -> Result<(), LinkError> {
         let at = size_of::<ReplyHeader>() + size_of::<OpenReply>();
         let Some((open, said)) = reply
@@ -246,7 +249,8 @@ impl Contents {
                     match said.told {
                         Told::Nothing => {}
                         Told::Hashes(hashes) => known.told(hashes),
-                        // At most half a piece: hashing it takes as long as handing it on.
+                        // At most half a piece, so hashing it here costs no more than passing it to another
+                        // thread.
                         Told::Whole(whole) => self.came_whole(&known, whole),
                     }
                     table.insert(node, known);
@@ -270,7 +274,7 @@ impl Contents {
         self.take_later(flight, 0, whole.to_vec(), 0);
     }
 
-    /// Has what has come hashed and kept.
+    /// Queues received data to be hashed and cached.
     fn take_later(&self, flight: Flight, from: u64, bytes: Vec<u8>, head: usize) {
         let weight = bytes.len();
         let came = Came {
@@ -279,13 +283,13 @@ impl Contents {
             bytes,
             head,
         };
-        // If there is no room, it is fetched again some time.
+        // If the queue is full, the data is fetched again when needed.
         if let Err(Came { flight, .. }) = self.came.push(came, weight) {
             self.landed(&flight);
         }
     }
 
-    /// Pieces have come, or will not: who has waited for them looks again.
+    /// Retries the reads that were waiting for a fetch, whether it succeeded or failed.
     fn landed(&self, flight: &Flight) {
         if flight.pieces.is_empty() {
             return;
@@ -295,7 +299,8 @@ impl Contents {
         }
     }
 
-    /// Looks at a read, which is about to be relayed as it is. What is to be asked of home ahead is returned as well.
+    /// Decides how to serve a read that would otherwise be forwarded unchanged. Also returns the read-ahead
+    /// to request from home.
     pub fn read(&self, request: &mut Request<'_>) -> (Step, Vec<Flight>) {
         let Ok(read) = request.record::<ReadRequest>() else {
             return (Step::Pass, Vec::new());
@@ -344,7 +349,7 @@ impl Contents {
         Step::Ask(unsent.reading.widen(request.bytes))
     }
 
-    /// What will be read next, as it seems.
+    /// Returns the pieces to read ahead after this read.
     fn look_ahead(&self, reading: &Reading) -> Vec<Flight> {
         let known = &reading.known;
         let is_wanted = |piece| {
@@ -358,7 +363,8 @@ impl Contents {
         flights(known, ranges)
     }
 
-    /// Pieces of a file that will be read, as it seems: who reads them from now on waits until they are fetched ([`absent`](Self::absent)).
+    /// Reserves pieces of a file for prefetching. Reads of them wait until they have been fetched (see
+    /// [`absent`](Self::absent)).
     pub fn want(&self, node: u64, pieces: Range<u64>) -> Vec<Flight> {
         let known = match lock(&self.table).files.get(&node) {
             Some(State::Known(known)) => Arc::clone(known),
@@ -374,7 +380,8 @@ impl Contents {
         flights(&known, ranges)
     }
 
-    /// What of them home has to be asked for, since the disk has it not. Not in the reader's turn.
+    /// Loads reserved pieces from disk, and returns those that must be fetched from home. Must not be called
+    /// on the link reader thread.
     pub fn absent(&self, wanted: Vec<Flight>) -> Vec<Flight> {
         let mut absent = Vec::new();
         for Flight { known, pieces } in wanted {
@@ -400,7 +407,7 @@ impl Contents {
         absent
     }
 
-    /// Takes room for a piece that is asked for ahead, of so much.
+    /// Reserves read-ahead budget for one piece. Returns false if `most` bytes are already in flight.
     fn has_room(&self, most: usize) -> bool {
         let add = |bytes: usize| (bytes < most).then_some(bytes + PIECE_BYTES);
         let flying = &self.flying_bytes;
@@ -409,7 +416,8 @@ impl Contents {
             .is_ok()
     }
 
-    /// Home has answered a read: `reply` becomes what the kernel is to get. If it has overtaken other news, it may be of other contents.
+    /// Caches home's reply to a read, and trims `reply` to the range that the kernel requested. A reply that
+    /// overtook an invalidation (`passing`) may be from another version of the file and is not cached.
     pub fn came(&self, reading: Reading, error: i32, reply: &mut Vec<u8>, passing: bool) {
         let Reading {
             known, from, pieces, ..
@@ -430,7 +438,7 @@ impl Contents {
         }
     }
 
-    /// What was asked for ahead has come, or has failed.
+    /// Handles the completion or failure of a read-ahead request.
     pub fn came_ahead(&self, flight: Flight, error: i32, reply: &mut Vec<u8>, passing: bool) {
         self.flown(&flight);
         match error != 0 || passing {
@@ -447,13 +455,13 @@ impl Contents {
         self.flying_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Answers a read from the disk, if it can.
+    /// Builds the reply to a read from memory or disk, if all its pieces are available.
     fn answer(&self, reading: &Reading) -> Option<Vec<u8>> {
         if reading.known.is_ended() {
             return None;
         }
         let hashes = reading.known.hashes(reading.offset, reading.size)?;
-        // All of them, even if one is missing: what is damaged is found now, and makes room for what will come.
+        // Try every piece even after a miss, so that corrupt ones are removed now and replaced by the fetch.
         let pieces: Vec<_> = hashes
             .iter()
             .map(|(index, hash)| self.piece(&reading.known, *index, hash))
@@ -462,7 +470,7 @@ impl Contents {
         Some(reading.reply(&pieces))
     }
 
-    /// A piece of a file, from wherever it is.
+    /// Loads a piece from the memory pool, the node's own copy of the file, or the disk cache.
     fn piece(&self, known: &Known, index: u64, hash: &Hash) -> Option<Arc<[u8]>> {
         if let Some(piece) = lock(&self.pool).get(hash) {
             return Some(piece);
@@ -472,25 +480,25 @@ impl Contents {
             return None;
         };
         let piece: Arc<[u8]> = piece.into();
-        // The kernel reads ahead, but not always up to a piece's end.
+        // Keep the piece in memory: kernel read-ahead does not always reach its end.
         lock(&self.pool).add(*hash, Arc::clone(&piece));
         Some(piece)
     }
 
-    /// Whether something that has come is not on the disk yet.
+    /// Returns whether any received data has yet to be written to disk.
     pub fn is_busy(&self) -> bool {
         self.came.is_busy() || self.kept.is_busy()
     }
 
-    /// At the session's end, sees to it that it is. The thread that does so by itself leaves the processors to others, which may take all
-    /// there is of them.
+    /// Writes pending data to disk at the end of the session. Works on the calling thread, because the
+    /// low-priority disk thread may be starved of CPU time.
     pub fn finish(&self) {
         let until = Instant::now() + FINISH_TIME_MAX;
         self.came.finish(until, |came| self.take_in(came));
         self.kept.finish(until, |kept| self.write(&kept));
     }
 
-    /// Hashes what has come, wakes who waits for it, and has it kept.
+    /// Hashes received data, wakes the reads waiting for it, and queues it for the disk.
     fn take_in(&self, came: Came) {
         let Came {
             flight,
@@ -513,11 +521,11 @@ impl Contents {
             return;
         }
         let weight = bytes.len();
-        // If there is no room, it is fetched again some time.
+        // If the queue is full, the data is fetched again when needed.
         let _ = self.kept.push(Kept { pieces, bytes }, weight);
     }
 
-    /// Writes it to the disk.
+    /// Writes pieces to the disk cache. The first error disables further writes.
     fn write(&self, kept: &Kept) {
         if self.full.load(Ordering::Relaxed) {
             return;
@@ -535,7 +543,7 @@ impl Table {
     fn insert(&mut self, node: u64, known: Arc<Known>) {
         self.hashes += known.piece_count();
         if self.hashes > HASHES_MAX {
-            // It is rare, and what is needed is learnt again.
+            // Overflow is rare, and descriptions that are still needed are received again.
             self.forget_known();
             self.hashes = known.piece_count();
         }
@@ -549,7 +557,7 @@ impl Table {
     }
 }
 
-/// What was known of a file is so no more.
+/// Invalidates a file description that has been removed from the table.
 fn end(state: Option<State>) {
     if let Some(State::Known(known)) = state {
         known.end();
@@ -557,7 +565,7 @@ fn end(state: Option<State>) {
 }
 
 impl Reading {
-    /// The reply from pieces, the first of which has the first byte.
+    /// Builds the reply from consecutive pieces, the first of which contains the read's first byte.
     fn reply(&self, pieces: &[Arc<[u8]>]) -> Vec<u8> {
         let mut skipped = (self.offset % PIECE_BYTES as u64) as usize;
         let mut left = self.size;
@@ -572,13 +580,14 @@ impl Reading {
         data_reply(self.unique, &parts)
     }
 
-    /// The pieces that it is for.
+    /// Returns the range of pieces that the read covers.
     fn covered(&self) -> Option<Range<u64>> {
         let end = self.offset.checked_add(self.size as u64)?;
         Some(self.offset / PIECE_BYTES as u64..end.div_ceil(PIECE_BYTES as u64))
     }
 
-    /// Makes the request one for whole pieces, if it is for more than a little.
+    /// Expands the request to piece boundaries, unless it is a small read from a large file or would become
+    /// too long.
     fn widen(mut self, request: &mut [u8]) -> Self {
         let piece = PIECE_BYTES as u64;
         let from = self.offset - self.offset % piece;
@@ -603,7 +612,7 @@ impl Reading {
     }
 }
 
-/// Requests for ranges of pieces.
+/// Splits ranges of pieces into fetches that each fit in one request.
 fn flights(known: &Arc<Known>, ranges: Vec<Range<u64>>) -> Vec<Flight> {
     let most = TRANSFER_BYTES_MAX / PIECE_BYTES;
     let cut = |range: Range<u64>| {
@@ -620,7 +629,7 @@ fn flights(known: &Arc<Known>, ranges: Vec<Range<u64>>) -> Vec<Flight> {
         .collect()
 }
 
-/// Asks home for what is to be asked for ahead, by an open file of home's that is for everybody.
+/// Sends read-ahead requests to home using a shared home file handle.
 pub fn fly_with(shared: &Shared, contents: &Contents, flights: Vec<Flight>, node: u64, handle: u64) {
     if flights.is_empty() {
         return;
@@ -642,7 +651,7 @@ pub fn fly_with(shared: &Shared, contents: &Contents, flights: Vec<Flight>, node
     );
 }
 
-/// Asks home for what is to be asked for ahead, with the rights of the read in `request`.
+/// Sends read-ahead requests to home with the credentials and file handle of the read in `request`.
 pub fn fly(shared: &Shared, contents: &Contents, flights: Vec<Flight>, request: &[u8]) {
     let Ok((header, rest)) = RequestHeader::read_from_prefix(request) else {
         return;
@@ -661,7 +670,7 @@ pub fn fly(shared: &Shared, contents: &Contents, flights: Vec<Flight>, request: 
         let header = RequestHeader {
             length: (size_of::<RequestHeader>() + size_of::<ReadRequest>()) as u32,
             unique,
-            // Nobody waits for it.
+            // Read-ahead has no caller.
             pid: 0,
             extension_length: 0,
             ..header
@@ -680,7 +689,7 @@ pub fn fly(shared: &Shared, contents: &Contents, flights: Vec<Flight>, request: 
     }
 }
 
-/// Asks home for what a read wants that the disk has not.
+/// Sends home a read that missed the disk cache.
 fn ask(shared: &Shared, reading: Reading, request: &[u8]) {
     let unique = reading.unique;
     shared.files.expect(unique, Pending::Home(Asked::Read(reading)));
@@ -689,14 +698,14 @@ fn ask(shared: &Shared, reading: Reading, request: &[u8]) {
         .write_frame(Kind::File, unique | FILE_ID, &[request])
     {
         debug!("relaying a read: {error}");
-        // The session is at its end: whoever waits for these pieces gets an error as well.
+        // The session is ending, so other reads waiting for these pieces fail too.
         shared.files.take(unique);
         shared.files.coherent.unsent(unique);
         shared.files.reply(&error_reply(unique, libc::EIO));
     }
 }
 
-/// Starts the threads, if there is anything for them to do.
+/// Starts the content cache's threads, if the cache is enabled.
 pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
     if shared.files.contents.is_none() {
         return Ok(());
@@ -717,7 +726,7 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
         let Some(contents) = &shared.files.contents else {
             return;
         };
-        // Guests go first, and what they wait for.
+        // Yield the CPU to guests and to the threads that they wait for.
         afield_link::sys::give_way();
         contents.kept.serve(|kept| contents.write(&kept))
     })

@@ -1,24 +1,24 @@
-//! Pieces in memory: those that have just come, or have just been read.
+//! An in-memory cache of recently received or recently read file pieces.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use afield_link::contents::Hash;
 
-/// Most bytes of all pieces. The kernel has its own cache; this is for what it has not asked for yet.
+/// Maximum total size of the pool. It only needs to hold data that is not yet in the kernel's page cache.
 const BYTES_MAX: usize = 24 << 20;
 
-/// The pool. Its pieces are found by their hashes, so that none can be wrong.
+/// An in-memory cache of file pieces. They are keyed by hash, so they cannot become stale.
 #[derive(Debug, Default)]
 pub struct Pool {
     pieces: HashMap<Hash, Arc<[u8]>>,
-    /// Oldest first.
+    /// Piece hashes in insertion order, oldest first.
     order: VecDeque<Hash>,
     bytes: usize,
 }
 
 impl Pool {
-    /// Adds a piece; the oldest ones go.
+    /// Adds a piece, evicting the oldest ones if the pool is full.
     pub fn add(&mut self, hash: Hash, piece: Arc<[u8]>) {
         let bytes = piece.len();
         if self.pieces.insert(hash, piece).is_some() {
@@ -34,12 +34,12 @@ impl Pool {
         }
     }
 
-    /// The piece with this hash.
+    /// Returns the piece with this hash, if cached.
     pub fn get(&self, hash: &Hash) -> Option<Arc<[u8]>> {
         self.pieces.get(hash).cloned()
     }
 
-    /// The pieces with these hashes, if all of them are there.
+    /// Returns the pieces with these hashes, or `None` if any is missing.
     pub fn all(&self, hashes: &[(u64, Hash)]) -> Option<Vec<Arc<[u8]>>> {
         hashes.iter().map(|(_, hash)| self.get(hash)).collect()
     }

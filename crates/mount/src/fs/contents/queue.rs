@@ -1,4 +1,4 @@
-//! A bounded queue to the threads that see to contents.
+//! A bounded work queue for the content cache's threads.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use super::lock;
 struct Inside<T> {
     waiting: VecDeque<(T, usize)>,
     weight: usize,
-    /// Things that are being worked on.
+    /// Number of items being processed.
     taken: usize,
 }
 
@@ -19,7 +19,7 @@ impl<T> Inside<T> {
         self.taken > 0 || !self.waiting.is_empty()
     }
 
-    /// Whoever takes something says when it is done.
+    /// Dequeues an item. The caller must decrement `taken` after processing it.
     fn next(&mut self) -> Option<T> {
         let (thing, weight) = self.waiting.pop_front()?;
         self.weight -= weight;
@@ -28,7 +28,7 @@ impl<T> Inside<T> {
     }
 }
 
-/// A queue.
+/// A work queue bounded by the total weight of its items.
 #[derive(Debug)]
 pub struct Queue<T> {
     inside: Mutex<Inside<T>>,
@@ -38,7 +38,7 @@ pub struct Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// A queue for things that weigh no more than `most` together.
+    /// Creates a queue with a maximum total weight of `most`.
     pub fn new(most: usize) -> Self {
         let inside = Inside {
             waiting: VecDeque::new(),
@@ -53,9 +53,9 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Adds something of this weight; gives it back if there is no room.
+    /// Enqueues an item, or returns it if the queue is full.
     pub fn push(&self, thing: T, weight: usize) -> Result<(), T> {
-        // Others may add something in between, which then is a little too much.
+        // Concurrent pushes may exceed the limit slightly.
         if lock(&self.inside).weight + weight > self.most {
             return Err(thing);
         }
@@ -63,7 +63,7 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Adds something that there has to be room for.
+    /// Enqueues an item regardless of the limit.
     pub fn push_always(&self, thing: T, weight: usize) {
         let mut inside = lock(&self.inside);
         inside.weight += weight;
@@ -72,7 +72,7 @@ impl<T> Queue<T> {
         self.came.notify_one();
     }
 
-    /// Works on whatever comes.
+    /// Processes queued items forever.
     pub fn serve(&self, mut work: impl FnMut(T)) -> ! {
         loop {
             work(self.take());
@@ -81,7 +81,8 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Does what is left to do, beside the threads that serve the queue, and waits for what they are at. `until` is for disks that hang.
+    /// Drains the queue alongside the worker threads and waits for their current items. Gives up at `until`,
+    /// in case the disk hangs.
     pub fn finish(&self, until: Instant, mut work: impl FnMut(T)) {
         let mut inside = lock(&self.inside);
         while inside.is_busy() {
@@ -103,7 +104,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Whether there is something left to do.
+    /// Returns whether any item is queued or being processed.
     pub fn is_busy(&self) -> bool {
         lock(&self.inside).is_busy()
     }

@@ -1,30 +1,30 @@
-//! What is asked of home before the kernel asks for it: what follows, for whoever reads a file from one end to the other.
+//! Read-ahead for files that are read sequentially.
 
 use std::collections::HashSet;
 use std::ops::Range;
 
 use afield_link::contents::PIECE_BYTES;
 
-/// How far ahead of a read that begins a file.
+/// The initial read-ahead window, used for a read at the start of a file.
 const WINDOW_BYTES_MIN: u64 = 256 << 10;
 
-/// How far ahead of one that follows many others.
+/// Maximum read-ahead window, reached after many sequential reads.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 
 const PIECE: u64 = PIECE_BYTES as u64;
 
-/// The state of one file. `W` is what waits.
+/// The read-ahead state of one file. `W` represents a waiting read.
 #[derive(Debug)]
 pub struct Readahead<W> {
-    /// Where a read that follows the last one begins.
+    /// The offset at which the next sequential read starts.
     next: u64,
-    /// How far ahead is asked; 0 while reads do not follow each other.
+    /// The read-ahead window in bytes; 0 while reads are not sequential.
     window: u64,
-    /// Up to where it has been asked.
+    /// The end offset of the read-ahead requested so far.
     until: u64,
-    /// Pieces that are on their way.
+    /// Indices of the pieces in flight.
     flying: HashSet<u64>,
-    /// Who waits, and for which.
+    /// The waiting reads, each with the pieces that it needs.
     waiting: Vec<(Range<u64>, W)>,
 }
 
@@ -41,8 +41,8 @@ impl<W> Default for Readahead<W> {
 }
 
 impl<W> Readahead<W> {
-    /// Somebody reads `size` bytes at `offset` of a file that has `bytes`. Gives the pieces that are to be asked for, if any, and takes
-    /// those that are `wanted` as asked for.
+    /// Records a read of `size` bytes at `offset` in a file of length `bytes`. Returns the `wanted` pieces to
+    /// read ahead, and marks them as in flight.
     pub fn follow(
         &mut self,
         (offset, size): (u64, u64),
@@ -63,7 +63,7 @@ impl<W> Readahead<W> {
         let last = bytes.div_ceil(PIECE);
         let from = self.until.max(end).div_ceil(PIECE);
         let until = end.saturating_add(self.window).div_ceil(PIECE).min(last);
-        // Not a piece at a time.
+        // Batch requests: wait for half a window, except at the end of the file.
         if from >= until || (until - from) * PIECE < self.window / 2 && until < last {
             return Vec::new();
         }
@@ -71,7 +71,8 @@ impl<W> Readahead<W> {
         self.reserve(from..until, wanted)
     }
 
-    /// Takes those of these pieces that are `wanted`, and not on their way, as asked for.
+    /// Marks the given pieces as in flight if they are `wanted` and not yet requested, and returns those
+    /// ranges.
     pub fn reserve(&mut self, pieces: Range<u64>, wanted: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for piece in pieces {
@@ -87,12 +88,12 @@ impl<W> Readahead<W> {
         ranges
     }
 
-    /// These pieces are asked for, by somebody who needs them now.
+    /// Marks pieces as in flight for a demand read.
     pub fn fly(&mut self, pieces: Range<u64>) {
         self.flying.extend(pieces);
     }
 
-    /// Has this wait if one of the pieces is on its way; gives it back if none is.
+    /// Queues `waiter` if any of the pieces is in flight; otherwise returns it.
     pub fn wait(&mut self, pieces: Range<u64>, waiter: W) -> Result<(), W> {
         if !pieces.clone().any(|piece| self.flying.contains(&piece)) {
             return Err(waiter);
@@ -101,7 +102,8 @@ impl<W> Readahead<W> {
         Ok(())
     }
 
-    /// These pieces have come, or never will: who has waited for them, and for no others that are still on their way.
+    /// Marks pieces as no longer in flight, whether they arrived or failed. Returns the waiters that have no
+    /// pieces left in flight.
     pub fn landed(&mut self, pieces: Range<u64>) -> Vec<W> {
         for piece in pieces {
             self.flying.remove(&piece);
@@ -119,7 +121,7 @@ mod tests {
 
     const KERNEL: u64 = 128 << 10;
 
-    /// Reads a file in order; how many pieces were asked for ahead, each once.
+    /// Reads a file sequentially and returns the number of distinct pieces read ahead.
     fn read_all(bytes: u64) -> u64 {
         let mut readahead = Readahead::<()>::default();
         let mut asked = HashSet::new();
@@ -155,7 +157,7 @@ mod tests {
         let mut readahead = Readahead::<()>::default();
         let ranges = readahead.follow((0, PIECE), 1 << 20, |piece| piece != 2);
         assert_eq!(ranges, [1..2, 3..5]);
-        // On its way already.
+        // The other pieces are already in flight.
         let again = readahead.follow((0, PIECE), 1 << 20, |_| true);
         assert!(again.into_iter().flatten().eq([2]));
     }

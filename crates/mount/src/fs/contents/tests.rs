@@ -15,7 +15,7 @@ fn data(size: usize) -> Vec<u8> {
     (0..size).map(|at| (at / 7) as u8 ^ (at >> 12) as u8).collect()
 }
 
-/// A reply's data.
+/// Checks a reply's header and returns its data.
 fn body(reply: &[u8]) -> &[u8] {
     let (header, body) = ReplyHeader::read_from_prefix(reply).unwrap();
     assert_eq!(
@@ -83,9 +83,9 @@ fn what_is_asked_of_home_is_whole_pieces() {
         widened(10 << 20, piece + 1, 32 << 10),
         (piece, PIECE_BYTES as u32)
     );
-    // Whoever seeks about in a large file gets what he asks for.
+    // Small reads from a large file are not expanded.
     assert_eq!(widened(10 << 20, piece + 4096, 4096), (piece + 4096, 4096));
-    // Never more than a reply can carry, and nothing that overflows.
+    // A read is not expanded beyond the maximum reply size or if its end would overflow.
     assert_eq!(widened(10 << 20, 1, 1 << 20), (1, 1 << 20));
     assert_eq!(widened(100, u64::MAX - 5, 4096).0, u64::MAX - 5);
 }
@@ -108,7 +108,7 @@ fn only_whole_pieces_of_this_file_are_taken_in() {
     assert_eq!(whole(0, file.len() - 1), [0, 1]);
     assert_eq!(whole(1, file.len()), [1, 2]);
     assert_eq!(whole(1, PIECE_BYTES), []);
-    // It has grown in between: what came is not this file.
+    // The file has grown, so the data belongs to another version.
     let grown = data(2 * PIECE_BYTES + 101);
     assert_eq!(known.whole_pieces(0, &grown).count(), 0);
     assert_eq!(known.whole_pieces(u64::MAX, &grown).count(), 0);
@@ -129,7 +129,7 @@ fn what_home_has_told_is_not_replaced() {
 
 #[test]
 fn only_root_s_public_files_are_the_system_s() {
-    // Whatever else the system has, it has this, which may be a link.
+    // This file exists on every system, but may be a symbolic link.
     let path = std::fs::canonicalize("/usr/bin/env").unwrap();
     let env = std::fs::read(&path).unwrap();
     let name = path.as_os_str().as_encoded_bytes();

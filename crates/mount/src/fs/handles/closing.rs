@@ -1,7 +1,7 @@
-//! Closes a home object with the last descriptor that a guest has of it.
+//! Closes a home-side object when a guest closes its last descriptor for it.
 //!
-//! Whether there are others is read in `/proc`, by a separate thread: reading about an `epoll` instance waits while the kernel asks the file door whether something in
-//! the instance is ready.
+//! A separate thread checks `/proc` for other descriptors, because reading an `epoll` instance's entry blocks
+//! while the kernel polls the FUSE server on behalf of that instance.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -16,7 +16,8 @@ use crate::sys::compare::same_table;
 
 type Look = Box<dyn FnOnce() + Send>;
 
-/// The thread that looks what processes have open. Its queue is bounded by the number of guests' threads, each of which waits for its own `close`.
+/// The thread that scans guests' descriptor tables. Its queue is bounded by the number of guest threads,
+/// since each blocks in its own `close`.
 #[derive(Debug, Default)]
 pub struct Closings(OnceLock<Mutex<Sender<Look>>>);
 
@@ -29,14 +30,14 @@ impl Closings {
             }
             Mutex::new(sender)
         });
-        // Without a thread it has to be done here.
+        // The thread is unavailable, so scan on this one.
         if let Err(refused) = lock(looker).send(look) {
             (refused.0)();
         }
     }
 }
 
-/// Closes the object for its deputy if the process has no other descriptor of it.
+/// Handles `FLUSH`: has the deputy close the object if the process has no other descriptor for it.
 pub(super) fn flush(
     shared: &Arc<Shared>,
     unique: u64,
@@ -47,7 +48,7 @@ pub(super) fn flush(
         let register = shared.guests.lock();
         let process = register.process(pid);
         let duplicates = process.is_some_and(|process| process.duplicates.may_have(handle));
-        // What has left is not the deputy's to close.
+        // The deputy must keep the descriptors of a guest that has moved away.
         let closes = process.is_none_or(|process| process.executed && !process.has_left);
         let threads = process.map_or(&[][..], |process| &process.threads);
         let others: Vec<i32> = threads.iter().copied().filter(|other| *other != tid).collect();
@@ -55,10 +56,10 @@ pub(super) fn flush(
     };
     let done = error_reply(unique, 0);
     if !closes {
-        // Before its program begins, a job is given its descriptors: it closes what it has of them twice.
+        // Before its first `execve`, a job only closes duplicates left over from setting up its descriptors.
         return Ok(Outcome::Reply(done));
     }
-    // A thread with a table of descriptors of its own may have closed it (`CLOSE_RANGE_UNSHARE`).
+    // The closing thread may have a private descriptor table (`CLOSE_RANGE_UNSHARE`).
     let others = match others.first() {
         Some(other) if !same_table(tid, *other) => others,
         _ => Vec::new(),

@@ -1,4 +1,4 @@
-//! The hidden directory itself, in which the objects are files.
+//! The hidden directory, in which home-side objects appear as files.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, OpenReply};
 use zerocopy::IntoBytes;
@@ -10,7 +10,7 @@ use crate::session::Shared;
 const HIDDEN_PROC_NODE: u64 = HIDDEN | 1;
 const HIDDEN_ROOTS_NODE: u64 = HIDDEN | 2;
 
-/// Entries can be reached by those who know them, and are listed to nobody.
+/// Returns the attributes of a hidden directory, which can be searched but not listed.
 pub(super) fn directory(node: u64) -> Attributes {
     Attributes {
         inode: node,
@@ -21,7 +21,7 @@ pub(super) fn directory(node: u64) -> Attributes {
     }
 }
 
-/// The hidden directory's entry in the root.
+/// Builds the lookup reply for the hidden directory's entry in the root.
 pub fn hidden_entry(unique: u64) -> Vec<u8> {
     directory_entry(unique, HIDDEN)
 }
@@ -35,7 +35,8 @@ pub(super) fn directory_entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// The hidden directory, and in it those on which init mounts the world's own `/proc` and the roots of connections.
+/// Serves requests on the hidden directory and on its mount points for the sandbox's own `/proc` and the
+/// roots of FUSE connections.
 pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
     let reply = match opcode {
@@ -57,7 +58,8 @@ pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, 
                     .ok()
                     .and_then(|name| name.parse().ok())
                     .ok_or(libc::ENOENT)?;
-                // Only a thread of init's making is not a guest yet. Others have their descriptors already.
+                // Only init and the processes that it is setting up may look objects up. Running guests
+                // already have their descriptors.
                 let stranger = shared.guests.process(header.pid).is_none_or(|executed| !executed);
                 if shared.files.handles.get(handle).is_none() || !stranger {
                     return Err(libc::ENOENT);
@@ -72,7 +74,7 @@ pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, 
             }
         }
         Opcode::Access => error_reply(header.unique, 0),
-        // Init needs a file of the mount to have what was stored into mapped files written out.
+        // Init needs an open file on the mount in order to flush dirty mapped pages.
         Opcode::OpenDirectory if header.pid == INIT && header.node == HIDDEN => {
             data_reply(header.unique, &[OpenReply::default().as_bytes()])
         }

@@ -1,4 +1,4 @@
-//! What the session knows of each home object: what it is ready for, who polls it, how it is used.
+//! Tracks the readiness, pollers and usage of each home-side object.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,65 +14,68 @@ use crate::fs::HANDLE;
 use crate::fs::owners::Owner;
 use crate::sys::signals;
 
-/// Most processes that are woken for one object.
+/// Maximum number of processes woken for one object.
 pub(super) const POLLERS_MAX: usize = 64;
 
 /// File status flags that a home object has only at home: the FUSE file that represents it is opened without them.
 const HOME_FLAGS: u32 =
     (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW) as u32;
 
-/// What the node knows of a home object.
+/// The node's state for an object that is open at home, such as a socket, pipe or inherited file.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Known {
-    /// It has no offset.
+    /// The object is a stream and has no file offset.
     pub(super) stream: bool,
     /// Those of [`HOME_FLAGS`] that are set.
     flags: u32,
-    /// Where the node's kernel believes the shared offset to be, after the last operation that moved it.
+    /// The shared file offset as the node's kernel sees it, after the last operation that moved it.
     pub(super) offset: i64,
-    /// Several open files here are of it, one for each time that a guest has come with it: none of them knows where the others have moved the offset.
+    /// The object has several open files on this node, one for each guest that arrived with it. None of them
+    /// sees the others' offset changes.
     pub(super) several: bool,
-    /// Its size when home last told, if it has an offset: the node's kernel lets nobody touch what is mapped beyond it.
+    /// The size of a seekable object as last reported by home. The node's kernel denies access to mapped
+    /// pages beyond it.
     pub(super) size: u64,
-    /// A process that has it mapped: in its name what was stored there is written.
+    /// The pid of a process that has the file mapped. Its deputy performs the writeback.
     pub(super) mapper: u32,
-    /// Why what was stored there has not been written; 0 if it has.
+    /// The errno of a failed writeback of mapped pages, or 0.
     pub(super) failed: i32,
-    /// Job control applies to it.
+    /// The object is a terminal, so job control applies.
     pub(super) terminal: bool,
-    /// Home has said that it is none, which it stays.
+    /// Home has reported that the object is not a terminal, which cannot change.
     pub(super) no_terminal: bool,
-    /// Open files of it in the world.
+    /// Number of open files for the object in the sandbox.
     pub(super) opens: u32,
-    /// What it is ready for (`POLL*`); whatever is missing, home will tell. `None` if that has to be asked.
+    /// Cached readiness (`POLL*`); home reports any further events. `None` if home must be polled.
     pub(super) ready: Option<u32>,
-    /// The process whose deputy tells.
+    /// The pid of the process whose deputy reports readiness changes.
     pub(super) watcher: u32,
-    /// The last look of its that is known here.
+    /// The sequence number of the latest readiness sample from the watching deputy.
     pub(super) look: u32,
-    /// The last looks of which deputies have told unasked, by process: what they saw before may still come, with a reply.
+    /// The pid and sequence number of each deputy's last readiness notification. Older samples may still
+    /// arrive in replies.
     told: [(u32, u32); TOLD],
-    /// Programs want to know of every arrival (`EPOLLET`), not only of the first.
+    /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
-    /// The agent keeps a copy for guests who get it from others.
+    /// The agent keeps a duplicate descriptor for guests that receive the object from other guests.
     pub(super) shared: bool,
-    /// Who has opened it once more, with an offset of its own; 0 if nobody has.
+    /// The pid of the process that created this object by reopening a file with a separate offset, or 0.
     pub(super) opener: u32,
-    /// It was opened at home to be passed on: when it is closed here it is no more.
+    /// The file was opened at home for descriptor passing, and is forgotten on its last close on the node.
     pub(super) passed: bool,
-    /// It is a netlink socket.
+    /// The object is a netlink socket.
     pub(super) netlink: bool,
-    /// It is an end of a pair of sockets that was the node's own, and an end of which somebody at home has.
+    /// The object is one end of a formerly node-local socket pair, of which a process at home holds an end.
     pub(super) pair: bool,
-    /// The session answers in home's place: what home has told of its readiness does not count.
+    /// The session serves the object instead of home, so home's readiness reports are ignored.
     pub(super) lent: bool,
 }
 
-/// For how many processes of those that have an object it is known of what they were told last.
+/// Number of processes per object whose last readiness notification is tracked.
 const TOLD: usize = 4;
 
 impl Known {
-    /// Whether home's offset is this one, which an open file here has.
+    /// Returns whether an open file at `offset` needs no seek at home before its next operation.
     pub(super) fn is_at(&self, offset: i64) -> bool {
         self.several || self.offset == offset
     }
@@ -83,19 +86,20 @@ impl Known {
         self.told[0] = (pid, look.number);
     }
 
-    /// Whether a process was told of something that was seen later.
+    /// Returns whether the deputy of `pid` has already sent a notification at least as recent as the sample
+    /// `look`.
     fn was_told_since(&self, pid: u32, look: Look) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !look.is_newer_than(number);
         self.told.iter().any(later)
     }
 }
 
-/// What a deputy saw when it looked at an object's readiness.
+/// A deputy's sample of an object's readiness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Look {
-    /// `POLL*`.
+    /// The ready events (`POLL*`).
     pub events: u32,
-    /// Its looks are numbered, and wrap.
+    /// The sample's sequence number, which is per deputy and wraps around.
     pub number: u32,
 }
 
@@ -105,7 +109,7 @@ impl Look {
     }
 }
 
-/// What a reply says of its object's readiness.
+/// Extracts the readiness sample from a reply, if it has one.
 pub fn look_of(reply: &HandleReply) -> Option<Look> {
     (reply.notes.get() & note::READY != 0).then(|| Look {
         events: reply.ready.get(),
@@ -113,26 +117,26 @@ pub fn look_of(reply: &HandleReply) -> Option<Look> {
     })
 }
 
-/// The home objects of a session.
+/// A session's table of objects that are open at home, such as sockets, pipes and inherited files.
 #[derive(Debug)]
 pub struct Handles {
-    /// Whom they are shown to belong to: one whom the world knows.
+    /// The owner reported for all objects; must be mapped in the sandbox's user namespace.
     owner: Owner,
     known: Mutex<HashMap<u64, Known>>,
-    /// Polling open files, in the kernel's numbering, by handle.
+    /// The FUSE poll handles that await a wake-up, by object handle.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
-    /// Processes that have polled objects, by handle.
+    /// The processes that have polled each object, by handle.
     pollers: Mutex<HashMap<u64, Vec<u32>>>,
-    /// Connections of which home tells ahead.
+    /// The read-ahead and write credit state of streams.
     pub streams: Streams,
-    /// Files that are mapped.
+    /// The state of objects that are memory-mapped files.
     pub mapped: Mapped,
-    /// Closed descriptors of objects that may have others.
+    /// Checks whether a closed descriptor was a process's last for its object.
     pub(super) closings: Closings,
 }
 
 impl Handles {
-    /// No objects yet.
+    /// Creates an empty object table.
     pub fn new(owner: Owner) -> Self {
         Self {
             owner,
@@ -145,7 +149,8 @@ impl Handles {
         }
     }
 
-    /// Attributes under which the node's kernel sees an object; what guests see is corrected at the end of their call.
+    /// Returns the placeholder attributes that the node's kernel sees for an object. Guests' `stat` results
+    /// are corrected at system call exit.
     pub(super) fn stand_in(&self, node: u64) -> Attributes {
         let known = self.get(node & !HANDLE).filter(|_| node & HANDLE != 0);
         Attributes {
@@ -164,7 +169,7 @@ impl Handles {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes an object known.
+    /// Registers a home-side object.
     pub fn add(&self, handle: u64, stream: bool, offset: i64) {
         let known = Known {
             stream,
@@ -173,7 +178,7 @@ impl Handles {
         };
         {
             let mut all = self.known();
-            // A guest that comes from another node may have what another one has here.
+            // A guest arriving from another node may share the object with a guest that is already here.
             if let Some(known) = all.get_mut(&handle)
                 && known.opens > 0
             {
@@ -182,13 +187,13 @@ impl Handles {
             }
             all.insert(handle, known);
         }
-        // Of what a job has from home is told for how much there is room.
+        // Home also grants write credit for files that a job has inherited.
         if stream || handle & NODE_HANDLE == 0 {
             self.streams.opened(handle);
         }
     }
 
-    /// What another node has to know of an object that a guest has open as this descriptor.
+    /// Describes the object behind a guest's descriptor, for moving the guest to another node.
     pub fn give(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
         let known = self.get(handle)?;
         Some(Inherited::Handle {
@@ -202,13 +207,14 @@ impl Handles {
         })
     }
 
-    /// A file was opened at home to be passed on, and guests' descriptors of it are to be of that.
+    /// Registers a file that was opened at home for descriptor passing. Guests' descriptors for the file will
+    /// refer to this object.
     pub fn add_passed(&self, handle: u64, offset: i64) {
         self.add(handle, false, offset);
         self.change(handle, |known| known.passed = true);
     }
 
-    /// A guest maps a file so that stores change it.
+    /// Records that guest `pid` creates a shared writable mapping of a file.
     pub fn map(&self, handle: u64, pid: u32) {
         self.change(handle, |known| known.mapper = pid);
         self.mapped.begin(HANDLE | handle);
@@ -226,7 +232,7 @@ impl Handles {
         self.get(handle).map_or(0, |known| known.flags)
     }
 
-    /// Home has told the size of a file.
+    /// Updates the cached size of a seekable object.
     pub fn set_size(&self, handle: u64, size: u64) {
         self.change(handle, |known| {
             if !known.stream {
@@ -235,37 +241,39 @@ impl Handles {
         });
     }
 
-    /// An object is a terminal.
+    /// Marks an object as a terminal.
     pub fn mark_terminal(&self, handle: u64) {
         self.change(handle, |known| known.terminal = true);
     }
 
-    /// An object is an end of a pair of sockets that a guest has passed to a process at home.
+    /// Marks an object as an end of a socket pair that a guest has passed to a process at home.
     pub fn mark_pair(&self, handle: u64) {
         self.change(handle, |known| known.pair = true);
     }
 
-    /// Whether it is one: then its peer's credentials are a guest's, whoever receives what is sent.
+    /// Returns whether an object belongs to a socket pair that a guest has passed home. Its peer credentials
+    /// are then a guest's, regardless of the actual receiver.
     pub fn is_pair(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| known.pair)
     }
 
-    /// An object is a netlink socket.
+    /// Marks an object as a netlink socket.
     pub fn mark_netlink(&self, handle: u64) {
         self.change(handle, |known| known.netlink = true);
     }
 
-    /// Whether it is one that a guest has made here.
+    /// Returns whether an object is a netlink socket created by a guest on this node.
     pub fn is_netlink(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| known.netlink)
     }
 
-    /// An object is none, and will never be one.
+    /// Records permanently that an object is not a terminal.
     pub fn mark_no_terminal(&self, handle: u64) {
         self.change(handle, |known| known.no_terminal = true);
     }
 
-    /// What home has to know of a thread's signals for an operation on this object; see [`deaf`].
+    /// Returns the [`deaf`] flags for an operation on a terminal: whether the thread blocks or ignores
+    /// `SIGTTIN` and `SIGTTOU`.
     pub fn deafness(&self, tid: i32, handle: u64) -> u32 {
         if !self.get(handle).is_some_and(|known| known.terminal) {
             return 0;
@@ -291,7 +299,7 @@ impl Handles {
         self.known().get_mut(&handle).map(change)
     }
 
-    /// An object is no more.
+    /// Drops all state of an object.
     pub fn forget(&self, handle: u64) {
         self.known().remove(&handle);
         self.streams.closed(handle);
@@ -307,7 +315,7 @@ impl Handles {
         self.get(handle).is_some_and(|known| !known.stream)
     }
 
-    /// Sets where the node's kernel believes the offset to be.
+    /// Records an object's file offset as the node's kernel sees it.
     pub fn set_offset(&self, handle: u64, offset: i64) {
         self.change(handle, |known| known.offset = offset);
     }
@@ -316,15 +324,15 @@ impl Handles {
         self.change(handle, |known| known.offset += count);
     }
 
-    /// What a reply says of the object's readiness; `None`: it is not known any more.
+    /// Updates an object's cached readiness from a reply. `None` invalidates it.
     pub fn learn(&self, handle: u64, pid: u32, look: Option<Look>) {
         if let Some(look) = look {
             self.streams.told(handle, look.events);
         }
         self.change(handle, |known| match look {
-            // News that were sent later have come already.
+            // A newer sample has already arrived.
             Some(look) if known.watcher == pid && !look.is_newer_than(known.look) => {}
-            // The same where another process's deputy tells: it has to be asked.
+            // The sample is stale and another deputy is the watcher, so home must be polled.
             Some(look) if known.was_told_since(pid, look) => known.ready = None,
             Some(look) => {
                 known.ready = Some(look.events);
@@ -335,7 +343,7 @@ impl Handles {
         });
     }
 
-    /// Home tells that the object is ready.
+    /// Applies a readiness notification from the deputy of `pid`.
     pub fn tell(&self, handle: u64, pid: u32, look: Look) {
         self.streams.told(handle, look.events);
         self.change(handle, |known| {
@@ -348,13 +356,13 @@ impl Handles {
                 return;
             }
             known.look = look.number;
-            // Of a broken connection nothing more is told.
+            // Home sends no further notifications for a broken connection.
             let broken = look.events & (libc::POLLHUP | libc::POLLERR) as u32 != 0;
             known.ready = known.ready.filter(|_| !broken).map(|_| look.events);
         });
     }
 
-    /// Programs want to know of every arrival from now on.
+    /// Switches an object to edge-triggered notification, so that home reports every arrival of data.
     pub fn want_edges(&self, handle: u64) {
         self.change(handle, |known| {
             if !std::mem::replace(&mut known.edge, true) {
@@ -363,24 +371,25 @@ impl Handles {
         });
     }
 
-    /// From now on the session answers in home's place, or home does again. Those who poll it have to ask anew when that ends.
+    /// Sets whether the session serves an object instead of home. Pollers must poll again when home takes
+    /// over.
     pub fn set_lent(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.lent, known.ready) = (lent, None));
     }
 
-    /// The agent keeps a copy of it.
+    /// Records that the agent keeps a duplicate descriptor for an object.
     pub fn set_shared(&self, handle: u64) {
         self.change(handle, |known| known.shared = true);
     }
 
-    /// Those who poll an object, who will have to ask again.
+    /// Takes the FUSE poll handles that wait on an object. They register again with their next poll.
     pub fn take_watchers(&self, handle: u64) -> Vec<u64> {
         let mut watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
         watchers.remove(&handle).unwrap_or_default()
     }
 
-    /// How many processes are to be woken when an object is ready: each wake reaches one of those that wait exclusively
-    /// (`EPOLLEXCLUSIVE`), and that may be one for which another has taken what there was.
+    /// Returns the number of wake-ups to send when an object becomes ready. Each reaches only one
+    /// `EPOLLEXCLUSIVE` waiter, whose event another process may already have consumed.
     pub fn poller_count(&self, handle: u64) -> usize {
         let pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
         pollers.get(&handle).map_or(1, Vec::len)
@@ -406,7 +415,7 @@ impl Handles {
     }
 }
 
-/// The kernel has several bits for what is one thing here.
+/// Adds `POLLRDNORM` to `POLLIN` and `POLLWRNORM` to `POLLOUT`, as the kernel expects.
 pub(super) fn poll_events(ready: u32) -> u32 {
     let mut events = ready;
     if ready & libc::POLLIN as u32 != 0 {
@@ -431,17 +440,17 @@ mod tests {
         handles.tell(1, 7, look(1, u32::MAX - 1));
         assert_eq!(ready(), None);
         handles.learn(1, 7, Some(look(4, u32::MAX)));
-        // Sent before the reply to the read that took what there was, and the other way round.
+        // A stale notification arrives after a newer reply, then a stale reply after a newer notification.
         handles.learn(1, 7, Some(look(4, 1)));
         handles.tell(1, 7, look(5, 0));
         assert_eq!(ready(), Some(4));
         handles.tell(1, 7, look(5, 3));
         handles.learn(1, 7, Some(look(4, 2)));
         assert_eq!(ready(), Some(5));
-        // Another process's deputy counts for itself.
+        // Each deputy has its own sequence numbers.
         handles.tell(1, 8, look(1, 9));
         assert_eq!(ready(), None);
-        // What it saw before, which says that there is nothing, comes after what it has told: nobody may wait because of that.
+        // An older "not ready" sample arrives after the notification, and must not make a poller block.
         handles.learn(1, 8, Some(look(0, 8)));
         assert_eq!(ready(), None);
         handles.learn(1, 8, Some(look(4, 10)));

@@ -1,8 +1,9 @@
-//! Files of home's that a guest has from a process there, and has mapped into memory.
+//! Memory mappings of files that a guest has received from a process at home.
 //!
-//! Others at home have them too, and may store into them at any time, of which nobody tells. So what the kernel has of them counts
-//! only until something comes from home that a guest could learn of it by; then the kernel reads it anew. What guests store goes
-//! home ahead of what tells anybody of it ([`crate::fs::mapped`]), and only what they have stored ([`crate::fs::page_snapshots`]).
+//! Processes at home may store into these files at any time without notification. The kernel's cached pages
+//! are therefore invalidated before each frame from home through which a guest could learn of such a store.
+//! Guests' stores are sent home before any operation that could reveal them ([`crate::fs::mapped`]), and only
+//! the modified bytes are sent ([`crate::fs::page_snapshots`]).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,45 +22,47 @@ use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_a
 use crate::session::Shared;
 use crate::sys::process;
 
-/// For how long pages of one file outlive the arrival of pages of others: a program may need several files at a time.
+/// How long a file's cached pages survive the arrival of other files' pages. A program may need several
+/// mapped files at once.
 const TOGETHER: Duration = Duration::from_secs(1);
 
-/// For how long is waited for what is on its way. It arrives as soon as anything does.
+/// Timeout for writeback in flight, which normally completes as fast as any other request.
 const ARRIVAL_MAX: Duration = Duration::from_secs(2);
 
-/// Most bytes that have been stored and of which home has not said that it has them, before somebody waits for that.
+/// Maximum number of unacknowledged writeback bytes. Beyond this, writeback waits for home.
 const BEHIND_BYTES_MAX: usize = 16 << 20;
 
-/// Those of a session.
+/// A session's state for memory-mapped files that were received from processes at home.
 #[derive(Debug, Default)]
 pub struct Mapped {
-    /// Of which the kernel has pages, by node, and since when.
+    /// The inodes with pages in the kernel's cache, and when each was first read.
     filled: Mutex<HashMap<u64, Instant>>,
-    /// There are such.
+    /// Set if `filled` may be non-empty; readable without the lock.
     any: AtomicBool,
-    /// Those that are mapped so that stores change them.
+    /// The inodes with shared writable mappings.
     stored: Mutex<HashSet<u64>>,
-    /// Of which processes have closed their descriptors and not their mappings, by handle.
+    /// The processes that have closed a file but still have it mapped, by handle.
     kept: Mutex<HashMap<u64, Vec<u32>>>,
-    /// What is on its way home, in bytes, by the process in whose name it goes.
+    /// Unacknowledged writeback bytes, by the pid whose deputy writes them.
     behind: Mutex<HashMap<u32, usize>>,
-    /// Some of it has arrived.
+    /// Signalled when home acknowledges writeback.
     arrived: Condvar,
 }
 
 impl Mapped {
-    /// Guests may store into a file from now on.
+    /// Records that a file has a shared writable mapping.
     pub fn begin(&self, node: u64) {
         lock(&self.stored).insert(node);
     }
 
-    /// Nobody can have a file mapped any more.
+    /// Stops tracking a file that can no longer be mapped.
     pub fn end(&self, node: u64) {
         lock(&self.stored).remove(&node);
         lock(&self.filled).remove(&node);
     }
 
-    /// A process closes its last descriptor of an object. True if it still has it mapped: then its deputy keeps it until nobody has.
+    /// Handles a process closing its last descriptor for an object. Returns true if it still has a mapping;
+    /// its deputy then keeps the object open until the final release.
     pub(super) fn keeps(&self, handle: u64, (pid, tid): (u32, i32)) -> bool {
         let has = maps(tid, HANDLE | handle);
         if has {
@@ -68,22 +71,22 @@ impl Mapped {
         has
     }
 
-    /// Nobody has an object any more: whose deputies have kept it.
+    /// Takes the pids whose deputies have kept an object open for a mapping. Called on the final release.
     pub(super) fn keepers(&self, handle: u64) -> Vec<u32> {
         lock(&self.kept).remove(&handle).unwrap_or_default()
     }
 
-    /// Files into which guests may store.
+    /// Returns the inodes with shared writable mappings.
     pub fn nodes(&self) -> Vec<u64> {
         lock(&self.stored).iter().copied().collect()
     }
 
-    /// Whether there are such.
+    /// Returns whether any file has a shared writable mapping.
     pub fn has_any(&self) -> bool {
         !lock(&self.stored).is_empty()
     }
 
-    /// The kernel gets pages of a file.
+    /// Records that the kernel caches pages of a file.
     pub(super) fn filled(&self, node: u64) {
         lock(&self.filled).entry(node).or_insert_with(Instant::now);
         self.any.store(true, Ordering::SeqCst);
@@ -104,14 +107,14 @@ impl Mapped {
         self.arrived.notify_all();
     }
 
-    /// Nobody waits any more for what a process has sent.
+    /// Stops waiting for the writeback of a process that is being killed.
     pub fn ended(&self, pid: u32) {
         lock(&self.behind).remove(&pid);
         self.arrived.notify_all();
     }
 
-    /// Waits until home has what went in the names of other processes than this one. What a process's deputy is told it does in order; of several, one
-    /// may be sooner.
+    /// Waits until home has acknowledged the writeback of all processes other than `pid`. Each deputy
+    /// executes its operations in order, but different deputies may overtake each other.
     pub fn await_others(&self, pid: Option<u32>) {
         let mut behind = lock(&self.behind);
         let until = Instant::now() + ARRIVAL_MAX;
@@ -125,13 +128,13 @@ impl Mapped {
         }
     }
 
-    /// Whether the kernel has pages of any.
+    /// Returns whether the kernel may have cached pages of any tracked file.
     pub fn has_pages(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Something comes from home: of which files the kernel has to read its pages anew before that. `pages` says that it is nothing but contents, of
-    /// that file.
+    /// Takes the files whose pages must be invalidated before a frame from home is delivered. `pages` names
+    /// an inode if the frame concerns only that file's pages.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();
@@ -148,7 +151,8 @@ impl Mapped {
     }
 }
 
-/// Writes what was stored into a mapping, in the name of whoever has read through one: the kernel writes it in nobody's.
+/// Sends the writeback of mapped pages to home. Writeback has no caller, so the deputy of a process that has
+/// the file mapped performs it.
 pub(super) fn write_stored(
     shared: &Arc<Shared>,
     header: &RequestHeader,
@@ -165,7 +169,7 @@ pub(super) fn write_stored(
         return Ok(Outcome::Later);
     };
     let parts = shared.files.snapshots.stored(header.node, request.offset, data);
-    // One that waits is the last of them: home takes them in order.
+    // Home executes the parts in order, so only the last one needs to be awaited.
     let waits = lock(&handles.mapped.behind).values().sum::<usize>() > BEHIND_BYTES_MAX;
     let count = parts.len();
     for (index, part) in parts.into_iter().enumerate() {
@@ -198,8 +202,9 @@ pub(super) fn write_stored(
     }
 }
 
-/// Who had a file mapped has ended, and others have it still: looks for one of them, and has what was stored written in its name. Not here: one that
-/// executes a program is waited for, and may wait for who serves requests.
+/// Finds another process that maps a file after the recorded one has exited, and retries the writeback
+/// through its deputy. Searches on the memory thread, because inspecting a process during `execve` may block
+/// on the FUSE server.
 fn find_mapper(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let (unique, node) = (header.unique, header.node);
     let mut request = header.as_bytes().to_vec();
@@ -219,7 +224,8 @@ fn find_mapper(shared: &Shared, header: &RequestHeader, body: &[u8]) {
 
 /// Whether a process has a file mapped.
 fn maps(tid: i32, node: u64) -> bool {
-    // One that executes a program, and closes files for that, has nothing mapped that it had before; and to look there is to wait until it is done.
+    // A process that closes files during `execve` has lost its old mappings, and reading `maps` would block
+    // until the call completes.
     if !process::has_program(tid) {
         return false;
     }
@@ -229,7 +235,7 @@ fn maps(tid: i32, node: u64) -> bool {
         .any(|line| line.split_ascii_whitespace().nth(4) == Some(&inode))
 }
 
-/// Home has taken what was stored, or has not.
+/// Handles home's reply to the writeback of mapped pages, and saves any error.
 pub(super) fn stored(
     shared: &Shared,
     (pid, handle): (u32, u64),
@@ -263,7 +269,7 @@ mod tests {
         assert!(mapped.outdated(None).is_empty());
         mapped.filled(1);
         mapped.filled(2);
-        // More of these files take nothing back.
+        // Further pages of these files do not invalidate recent ones.
         assert!(mapped.outdated(Some(1)).is_empty());
         let mut outdated = mapped.outdated(None);
         outdated.sort_unstable();

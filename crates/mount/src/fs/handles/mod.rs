@@ -1,18 +1,20 @@
-//! Home objects behind the file door: inherited descriptors, and special files opened at home.
+//! The FUSE driver for home-side objects: inherited descriptors, and special files opened at home.
 //!
-//! Every request becomes an operation of the deputy whose process asks, and completes when that answers.
+//! A request becomes an operation for the calling process's deputy, and completes when the deputy replies.
 //!
-//! Objects are files of a hidden directory: one inode for each open file description, read and written through the deputy in FUSE's direct
-//! mode. Pipes, sockets and terminals are streams there. Inherited regular files share their offset with home: `lseek` on the inherited numbers
-//! is notified, and an offset that the guest moved through another number shows in the next operation. The node's kernel has the sizes of such
-//! files, so they can be mapped; what is stored into the mapping is written by the deputy of the process that mapped it.
+//! Objects appear as files in a hidden directory, with one inode per open file description, and use FUSE
+//! direct I/O. Pipes, sockets and terminals are opened as streams. Inherited regular files share their offset
+//! with home: `lseek` on the inherited descriptor numbers is intercepted, and a seek through any other
+//! descriptor is detected at the next operation. The node's kernel knows the sizes of these files, so they
+//! can be mapped; the deputy of the mapping process writes dirty pages back.
 //!
-//! The kernel announces every `close`. Whether it was the process's last descriptor of an object is looked up only if there may have been more
-//! than one; `dup` and its relatives are noted.
+//! The kernel reports every `close`. The session tracks `dup` and related calls, and searches for the
+//! process's remaining descriptors only if there may be duplicates.
 //!
-//! **Large contents.** With an embedded node, contents of 8 KiB and more of `read`, `write`, `send` and `recv` lie in memory that session and
-//! deputies share ([`crate::leases`]); the frame says where. Only kernels read and write there, by system calls of either side, so neither side
-//! has to trust the other not to change the data. Over TCP, contents travel in frames.
+//! **Large transfers.** On an embedded node, `read`, `write`, `send` and `recv` data of 8 KiB or more is
+//! placed in memory shared by the session and the deputies ([`crate::leases`]), and the frame carries its
+//! location. Both sides access that memory only through system calls, so neither has to trust the other not
+//! to change the data. Over TCP, the data travels in frames.
 
 mod closing;
 mod hidden;
@@ -54,22 +56,22 @@ use crate::leases::Lease;
 use crate::session::{Shared, is_status_call};
 use crate::sys::memory;
 
-/// A request that waits for the deputy.
+/// A FUSE request that awaits the deputy's reply.
 #[derive(Debug)]
 pub struct Asked {
     /// Home pid of the caller's process.
     pub pid: u32,
-    /// The caller has a signal, and home has been asked to interrupt the operation.
+    /// The caller has a pending signal, and a cancellation has been sent to home.
     interrupted: bool,
     /// The calling thread in the session's pid namespace.
     tid: i32,
-    /// The object.
+    /// The handle of the target object.
     handle: u64,
     kind: What,
 }
 
 impl Asked {
-    /// The node of whose pages this is, if it is about these only.
+    /// Returns the inode if the request only reads or writes back its mapped pages.
     pub fn pages_of(&self) -> Option<u64> {
         match self.kind {
             What::Read { filling, .. } => filling.map(|filling| filling.node),
@@ -78,7 +80,7 @@ impl Asked {
         }
     }
 
-    /// The kernel's request that waits for its answer.
+    /// Returns the ID of the kernel request that waits for this operation, if any.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             What::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -86,7 +88,7 @@ impl Asked {
         }
     }
 
-    /// The caller has a signal. True if home is to be asked to interrupt the operation.
+    /// Records that a signal has interrupted the caller. Returns true if a cancellation must be sent to home.
     pub fn interrupt(&mut self) -> bool {
         let may_wait = matches!(
             self.kind,
@@ -100,7 +102,7 @@ impl Asked {
     }
 }
 
-/// What was asked.
+/// The kind of a pending operation, with the data needed to handle its reply.
 #[derive(Debug)]
 enum What {
     Attributes {
@@ -115,7 +117,7 @@ enum What {
         node: u64,
         concern: Concern,
     },
-    /// The same file with an offset of its own, and whether its contents go.
+    /// Reopens a file with a separate offset as handle `new`; `cuts` means `O_TRUNC`.
     Reopen {
         new: u64,
         cuts: bool,
@@ -123,15 +125,17 @@ enum What {
     Read {
         shared_offset: bool,
         size: usize,
-        /// It is for pages of a mapping.
+        /// Set if the read fills the pages of a mapping.
         filling: Option<Filling>,
     },
     Write {
         shared_offset: bool,
-        /// The kernel has cut a long call up, and its caller hears of what was done before.
+        /// The write continues a long system call that the kernel has split. On failure the caller sees a
+        /// short count.
         is_rest: bool,
     },
-    /// What was stored into a mapping: its length, and the number and size of a write that waits for it.
+    /// Writeback of mapped pages. `waited` holds the ID and size of the kernel request that waits for it, if
+    /// any.
     Store {
         length: usize,
         waited: Option<(u64, u32)>,
@@ -152,7 +156,7 @@ enum What {
 }
 
 impl What {
-    /// By this programs find out whether something is a terminal.
+    /// Returns whether the operation is the `TCGETS` ioctl that `isatty` uses.
     fn asks_for_terminal(&self) -> bool {
         matches!(
             self,
@@ -164,10 +168,10 @@ impl What {
     }
 }
 
-/// Name, in the hidden directory, of the place where the world's own `/proc` is mounted.
+/// The name of the mount point for the sandbox's own `/proc` in the hidden directory.
 pub const HIDDEN_PROC: &str = "proc";
 
-/// The same of the roots of further FUSE connections.
+/// The name of the mount point for the roots of additional FUSE connections in the hidden directory.
 pub const HIDDEN_ROOTS: &str = "roots";
 
 impl Driver for Handles {
@@ -180,7 +184,7 @@ impl Driver for Handles {
     }
 }
 
-/// A place in shared memory for the contents of a read or write, which streams can have there.
+/// Allocates a shared memory buffer for a read or write, if the object is a stream.
 fn lend(shared: &Shared, known: known::Known, length: usize) -> Option<Lease> {
     shared.leases.as_ref().filter(|_| known.stream)?.lend(length)
 }
@@ -217,7 +221,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
     match opcode {
         Opcode::GetAttributes | Opcode::Statx => {
             let Ok(handle) = by_node() else {
-                // A special file that is just being opened.
+                // A special file that is still being opened.
                 let reply = AttributesReply {
                     attributes: shared.files.handles.stand_in(node),
                     ..AttributesReply::default()
@@ -244,7 +248,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 register.process(pid).is_some_and(|process| process.executed)
             };
             if node & HANDLE != 0 && files.handles.is_seekable(node & !HANDLE) && is_guest() {
-                // `/dev/stdin` and the like: a regular file gets an offset of its own.
+                // Reopening a regular file, for example through `/dev/stdin`, gives it a separate offset.
                 let new = shared.session.new_handle();
                 let operation = Operation {
                     offset: i64::from(request.flags),
@@ -255,7 +259,8 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 return ask(node & !HANDLE, What::Reopen { new, cuts }, operation);
             }
             if node & HANDLE != 0 {
-                // Through `/proc`; or what its job begins with, of which the spawner knows.
+                // Either a reopen through `/proc`, or one of the job's initial descriptors, which the spawner
+                // tracks.
                 let mut register = shared.guests.lock();
                 if let Some(process) = register.process_mut(pid).filter(|process| process.executed) {
                     process.duplicates.add(node & !HANDLE);
@@ -268,7 +273,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
         Opcode::Read => {
             let request: ReadRequest = read(body)?;
             let size = (request.size as usize).min(TRANSFER_BYTES_MAX);
-            // The kernel cuts longer reads up, and would wait for more after a full piece.
+            // The kernel splits longer reads, and would block for more data after a full-sized reply.
             let piece = if size == TRANSFER_BYTES_MAX {
                 size - 1
             } else {
@@ -299,7 +304,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 Read::Nothing | Read::Ask => {}
             }
             let known = files.handles.get(request.handle).ok_or(libc::EBADF)?;
-            // The kernel reads into its cache for nobody.
+            // Reads that fill the page cache have no lock owner.
             let mapped = !known.stream && request.read_flags & READ_LOCK_OWNER == 0;
             let filling = mapped.then(|| Filling::new(node, request.offset, size));
             if mapped {
@@ -335,7 +340,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             let who = (request.handle, pid);
             let known = files.handles.get(request.handle).ok_or(libc::EBADF)?;
             let appends = request.flags & libc::O_APPEND as u32 != 0;
-            // Home's kernel writes to a file where its offset is.
+            // Asynchronous writes use home's current file offset, so it must match.
             let goes_on =
                 known.stream || !is_positional(tid) && (appends || known.is_at(request.offset as i64));
             if goes_on && files.handles.streams.write(shared, who, data).inspect_err(keep)? {
@@ -422,7 +427,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 data: body,
                 ..Operation::new(HandleOp::SetAttributes, handle)
             };
-            // The reply's attributes are the stand-in's.
+            // The reply carries the placeholder attributes.
             ask(handle, What::Attributes { node, correct: false }, operation)
         }
         Opcode::Allocate => {
@@ -489,10 +494,10 @@ fn poll_reply(unique: u64, events: u32) -> Vec<u8> {
     data_reply(unique, &[reply.as_bytes()])
 }
 
-/// What every terminal answers, and nothing else.
+/// The ioctl that succeeds on every terminal and on nothing else.
 const IS_TERMINAL: u32 = libc::TCGETS as u32;
 
-/// What programs ask of a descriptor that may be a terminal's. No other object answers any of it.
+/// The ioctls that programs use to probe for a terminal. They fail on all other objects.
 const OF_TERMINALS: [u32; 4] = [
     IS_TERMINAL,
     libc::TIOCGWINSZ as u32,

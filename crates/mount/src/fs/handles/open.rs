@@ -1,4 +1,4 @@
-//! Opening and closing.
+//! Opens and releases home-side objects.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
 use crate::session::Shared;
 use crate::sys::memory;
 
-/// A request by nobody in particular, or by a thread of init on its way to become a guest.
+/// Serves a request that has no caller, or whose caller init is still setting up as a guest.
 pub(super) fn without_caller(
     shared: &Arc<Shared>,
     opcode: Opcode,
@@ -43,7 +43,7 @@ pub(super) fn without_caller(
     }
 }
 
-/// Opens an object that is known.
+/// Opens a registered object without contacting home.
 pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outcome, i32> {
     let handle = header.node & !HANDLE;
     let opened = shared.files.handles.change(handle, |known| {
@@ -54,8 +54,8 @@ pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outc
     Ok(Outcome::Reply(open_reply(header.unique, handle, stream)))
 }
 
-/// An open file is closed for good. What a job has inherited can be opened again, through `/proc`; what guests have opened
-/// themselves is then no more.
+/// Handles the release of an open file. Inherited objects stay registered, since they can be reopened through
+/// `/proc`; objects that guests opened are forgotten on their last release.
 pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let Ok((release, _)) = ReleaseRequest::read_from_prefix(body) else {
         return;
@@ -103,7 +103,8 @@ pub(super) fn open_reply(unique: u64, handle: u64, stream: bool) -> Vec<u8> {
     data_reply(unique, &[reply.as_bytes()])
 }
 
-/// Opens a special file at home. FUSE does not pass `O_NOCTTY` on; the call in which the caller waits has it.
+/// Opens a special file at home. FUSE does not pass `O_NOCTTY`, so it is read from the arguments of the
+/// caller's system call.
 pub(super) fn open_special(
     shared: &Arc<Shared>,
     header: &RequestHeader,

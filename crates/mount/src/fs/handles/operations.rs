@@ -1,4 +1,4 @@
-//! Operations on home objects: from the file door's requests, and from calls.
+//! Sends operations on home-side objects, for both FUSE requests and intercepted system calls.
 
 use afield_link::frame::Kind;
 use afield_link::wire::{HandleHeader, HandleOp};
@@ -10,7 +10,7 @@ use crate::descriptors::current_call;
 use crate::leases::Lease;
 use crate::session::Shared;
 
-/// The reads and writes that name their offset.
+/// Returns whether a thread's current read or write has an explicit offset.
 pub(super) fn is_positional(tid: i32) -> bool {
     match current_call(tid).map(|call| call.number as i64) {
         Some(libc::SYS_pread64 | libc::SYS_pwrite64 | libc::SYS_preadv | libc::SYS_pwritev) => true,
@@ -23,7 +23,8 @@ pub(super) fn is_positional(tid: i32) -> bool {
     }
 }
 
-/// Whether what is written to a stream goes on with a call that the kernel has cut up: it counts from 0 in each.
+/// Returns whether a stream write continues a system call that the kernel has split. Stream offsets start at
+/// 0 in each call.
 pub(super) fn is_rest(tid: i32, offset: u64) -> bool {
     let is_write = |number: u64| {
         matches!(
@@ -42,7 +43,7 @@ pub(super) struct Operation<'a> {
     pub(super) size: usize,
     pub(super) flags: u32,
     pub(super) data: &'a [u8],
-    /// Where the contents are instead.
+    /// The shared memory buffer used instead of `data`, if any.
     pub(super) lease: Option<Lease>,
 }
 
@@ -99,7 +100,7 @@ impl Operation<'_> {
     }
 }
 
-/// Sends an operation of home's deputy `pid` that is not a file request, under a call's frame id.
+/// Sends an operation to the deputy of `pid` for an intercepted system call with frame ID `id`.
 pub fn send_operation(
     shared: &Shared,
     id: u64,
@@ -111,7 +112,7 @@ pub fn send_operation(
     send_operation_with(shared, id, pid, (op, handle), what, (&[], 0))
 }
 
-/// The same with data and the flags of the guest's open file.
+/// Sends an operation to a deputy, with inline data and the flags of the guest's open file.
 pub fn send_operation_with(
     shared: &Shared,
     id: u64,
@@ -130,7 +131,7 @@ pub fn send_operation_with(
     )
 }
 
-/// The same with contents in shared memory.
+/// Sends an operation to a deputy, optionally with its data in shared memory.
 pub fn send_operation_lent(
     shared: &Shared,
     id: u64,
@@ -151,7 +152,8 @@ pub fn send_operation_lent(
     .send(shared, pid, id)
 }
 
-/// If the guest has moved the offset on the node alone, moves it at home, ahead of the operation that relies on it.
+/// Sends home a seek if the guest has moved the file offset only on the node. Call before an operation that
+/// uses the offset.
 pub(super) fn follow_seek(
     shared: &Shared,
     pid: u32,

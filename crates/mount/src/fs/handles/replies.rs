@@ -1,4 +1,4 @@
-//! What becomes of the deputy's answers.
+//! Converts deputies' replies into FUSE replies.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::leases::Lease;
 use crate::session::{Correction, Order, STAT_BYTES, Shared};
 use crate::sys::{memory, signals};
 
-/// The deputy's answer.
+/// Completes a request on a home-side object with the deputy's reply.
 pub fn replied(
     shared: &Arc<Shared>,
     unique: u64,
@@ -62,7 +62,7 @@ pub fn replied(
         if !is_rest || notes & note::SOCKET == 0 {
             raise_signals(shared, (request.pid, request.tid), notes);
         }
-        // Waiting for output to be sent is not made again after a signal.
+        // `tcdrain` is not restarted after a signal.
         let drains = matches!(
             request.kind,
             What::Ioctl { command, .. } if [libc::TCSBRK, libc::TCSBRKP].contains(&u64::from(command))
@@ -86,7 +86,7 @@ pub fn replied(
             let handle = result as u64;
             files.handles.add(handle, true, 0);
             if data.first() == Some(&1) {
-                // It may be the controlling terminal now.
+                // The file may have become the controlling terminal.
                 shared.facts.doubt();
                 files.handles.mark_terminal(handle);
             }
@@ -102,7 +102,7 @@ pub fn replied(
                 known.opener = request.pid;
             });
             if let Some(process) = shared.guests.lock().process_mut(request.pid) {
-                // It has the same name as the first one, by which it is looked for when one is closed.
+                // Both handles share the inode by which `close` searches for remaining descriptors.
                 process.duplicates.add(new);
                 process.duplicates.add(request.handle);
             }
@@ -174,7 +174,7 @@ pub fn replied(
             let found = data.get(..size_of::<FileLock>()).ok_or_else(malformed)?;
             data_reply(unique, &[found])
         }
-        // What was stored before has been answered before.
+        // Earlier writeback has been acknowledged by now, so report any error from it.
         What::Lock { test: false } | What::Plain => {
             let failed = |known: &mut Known| std::mem::take(&mut known.failed);
             error_reply(unique, files.handles.change(request.handle, failed).unwrap_or(0))
@@ -235,7 +235,7 @@ fn stand_in_statx(attributes: &Attributes) -> StatxReply {
     }
 }
 
-/// Home has sent a `struct stat`, or nothing.
+/// Updates an object's cached size from home's `struct stat`. Does nothing if `status` is empty.
 fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     const SIZE: usize = std::mem::offset_of!(libc::stat, st_size);
     if let Some(size) = status.get(SIZE..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -243,7 +243,8 @@ fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     }
 }
 
-/// Tells a caller what home has said of an object in a `struct stat`: the stand-in's attributes, which are corrected at the end of a call that shows them.
+/// Replies with an object's placeholder attributes. If `correct`, the tracer substitutes home's `struct stat`
+/// (`status`) at system call exit.
 pub(super) fn give_status(
     shared: &Shared,
     (unique, node): (u64, u64),
@@ -277,7 +278,7 @@ pub(super) fn give_status(
     Ok(())
 }
 
-/// Raises what home's kernel raised for a failing write; FUSE does not.
+/// Raises the `SIGPIPE` or `SIGXFSZ` that home's kernel raised for a failed write, which FUSE does not do.
 pub fn raise_signals(shared: &Shared, (pid, tid): (u32, i32), notes: u32) {
     for (signal, note) in [
         (libc::SIGPIPE, note::PIPE_SIGNAL),

@@ -1,13 +1,14 @@
-//! Connections of which home tells ahead ([`afield_link::streams`]): reads of what has come, and writes for which home has room, ask
-//! nobody.
+//! Stream read-ahead and write credit ([`afield_link::streams`]). Reads of data that home has pushed, and
+//! writes within home's credit, need no round trip.
 //!
-//! What home has said of a connection holds until it is asked anything about it: the answer may be about what home's kernel
-//! had by then. So a connection is either asked about, or known. Everything that goes home about one goes in the order in which it
-//! happened here.
+//! A stream's cached state is valid until any request about the stream is sent home, because the reply may
+//! reflect newer kernel state. A stream thus has either cached state or a request in flight. All messages
+//! about one stream are sent in the order in which the operations occurred.
 //!
-//! A read is answered here if everything it wants has arrived, or if no more had arrived at home when home last spoke. After the first sign of
-//! an end or an error, every write goes home. The kernel hands a long `write` to the file door in pieces; if a later piece fails, the caller
-//! gets the length written so far, and the next call gets the error.
+//! A read is served locally if all requested data has arrived, or if home had no more at its last update.
+//! After the first sign of a hang-up or error, every write waits for home. The kernel splits a long `write`
+//! into several FUSE requests; if a later one fails, the caller gets a short count, and the next call gets
+//! the error.
 
 mod flow;
 
@@ -30,57 +31,59 @@ use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 use crate::sys::sockets::{discard, peek};
 
-/// Most bytes that are taken from a connection itself at once; and the buffers that are kept for that, and how large.
+/// Maximum size of one direct read from a socket that home has handed over. The next two constants limit the
+/// number and size of pooled read buffers.
 const TAKEN_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// For so many writes in a row home is asked, if it may have something left to do otherwise. With more, somebody always tells it something.
+/// Maximum number of consecutive writes made synchronous so that home catches up and direct writes become
+/// possible. If that is not enough, other traffic is keeping home busy.
 const SETTLING_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
 const HUP: u32 = libc::POLLHUP as u32;
 
-/// The connections of a session.
+/// The read-ahead and write credit state of a session's streams.
 #[derive(Debug, Default)]
 pub struct Streams {
     flows: Mutex<HashMap<u64, Arc<Flow>>>,
-    /// Bytes that wait to be read.
+    /// Total number of read-ahead bytes buffered for all streams.
     waiting: Arc<AtomicUsize>,
-    /// For reading from connections that home has handed over.
+    /// Pooled buffers for reading from sockets that home has handed over.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
-/// What a read comes to.
+/// The result of trying to serve a stream read locally.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Read {
-    /// So many bytes.
+    /// This many bytes were read.
     Some(usize),
-    /// There is nothing yet.
+    /// No data is available yet.
     Nothing,
-    /// There is more than what has come, and it comes without being asked for.
+    /// More data is in flight from home; wait for it and retry.
     Soon,
-    /// Home has to be asked.
+    /// The read must be sent to home.
     Ask,
-    /// It has failed.
+    /// The read failed with this errno.
     Failed(i32),
 }
 
-/// How bytes are read.
+/// Options for a stream read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct How {
-    /// Nothing less will do.
+    /// Require the full length (`MSG_WAITALL`).
     pub all: bool,
-    /// They stay.
+    /// Leave the data in the stream (`MSG_PEEK`).
     pub peek: bool,
 }
 
-/// Home is to tell what has come.
+/// Notifies home that the session does not hold the socket, so that home sends incoming data over the link.
 fn not_here(shared: &Shared, handle: u64, pid: u32) {
     tell_read(shared, (handle, pid), NOT_HERE);
 }
 
-/// A guest has read so many bytes of which home has told.
+/// Notifies home that a guest has consumed `count` read-ahead bytes.
 fn consume(shared: &Shared, who: (u64, u32), count: usize) {
     tell_read(shared, who, count as u64);
 }
@@ -94,14 +97,14 @@ fn tell_read(shared: &Shared, (handle, pid): (u64, u32), argument: u64) {
     let _ = operation.send(shared, pid, 0);
 }
 
-/// Writes as much to a connection as it takes now.
+/// Writes as much to a socket as it accepts without blocking.
 ///
 /// # Errors
-/// What has become of it.
+/// Returns the socket's errno.
 fn write_at_once(socket: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
     match rustix::net::send(socket, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
         Ok(written) => Ok(written),
-        // Home says that once more, with the signal.
+        // The write is retried at home, which reports `EPIPE` again and raises the signal.
         Err(Errno::AGAIN | Errno::INTR | Errno::PIPE | Errno::NOBUFS) => Ok(0),
         Err(errno) => Err(errno.raw_os_error()),
     }
@@ -116,20 +119,21 @@ impl Streams {
         lock(&self.flows).get(&handle).cloned()
     }
 
-    /// An object that may be a connection is made.
+    /// Starts tracking a new object that may be a stream.
     pub(super) fn opened(&self, handle: u64) {
         let flow = Arc::<Flow>::default();
         lock(&flow.state).ahead.all = Arc::clone(&self.waiting);
         lock(&self.flows).insert(handle, flow);
     }
 
-    /// It is no more.
+    /// Stops tracking a stream that has been closed.
     pub(super) fn closed(&self, handle: u64) {
-        // Who reads it has it open.
+        // No reads can be parked, because a reader keeps the stream open.
         lock(&self.flows).remove(&handle);
     }
 
-    /// Has a read that found less than it wants made again when there is enough, or that is not to be expected any more.
+    /// Parks a read that found fewer than `size` bytes. Runs `again` once enough data has arrived or no more
+    /// is expected.
     pub fn park(&self, shared: &Shared, handle: u64, size: usize, again: MemoryTask) {
         let Some(flow) = self.flow(handle) else {
             return shared.with_memory(again);
@@ -142,7 +146,7 @@ impl Streams {
         state.parked.push(Parked { size, again });
     }
 
-    /// It gets out of the session's hands: nothing is known of it any more.
+    /// Stops tracking a stream that leaves the session's control, and retries parked reads.
     pub fn give_away(&self, shared: &Shared, handle: u64) {
         let flow = lock(&self.flows).remove(&handle);
         if let Some(flow) = flow {
@@ -156,7 +160,7 @@ impl Streams {
         }
     }
 
-    /// Asks home something about an object, by a frame of this id that `send` sends.
+    /// Invalidates a stream's cached state, then calls `send` to send home the request with frame ID `id`.
     pub fn ask<T>(
         &self,
         shared: &Shared,
@@ -179,7 +183,7 @@ impl Streams {
         send()
     }
 
-    /// Home has told those who poll it what it is ready for, in another way.
+    /// Records readiness that home has reported to pollers outside a stream update.
     pub(super) fn told(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -189,21 +193,22 @@ impl Streams {
         }
     }
 
-    /// What it is ready for, if that is known.
+    /// Returns a stream's cached readiness (`POLL*`), if valid.
     pub(super) fn ready(&self, handle: u64) -> Option<u32> {
         let flow = self.flow(handle)?;
         let state = lock(&flow.state);
         state.is_told().then_some(state.ready)
     }
 
-    /// What `fstat` says of an output, if home has told.
+    /// Returns the cached `struct stat` of a job's output stream, if home has sent one.
     pub(super) fn status(&self, handle: u64) -> Option<Vec<u8>> {
         let flow = self.flow(handle)?;
         let state = lock(&flow.state);
         (state.known && !state.status.is_empty()).then(|| state.status.clone())
     }
 
-    /// Reads up to `size` bytes without asking. What `give` does not take stays.
+    /// Reads up to `size` bytes without a round trip and passes them to `give`. If `give` fails, the data is
+    /// not consumed.
     pub fn read(
         &self,
         shared: &Shared,
@@ -238,7 +243,7 @@ impl Streams {
             if there == 0 {
                 return match state.ready & (IN | BROKEN) {
                     0 => Read::Nothing,
-                    // A pipe whose writers have gone.
+                    // End of file on a pipe with no writers.
                     HUP if give(&[]).is_ok() => Read::Some(0),
                     _ => Read::Ask,
                 };
@@ -252,7 +257,7 @@ impl Streams {
             state.note_empty();
             drop(state);
             if give(&bytes).is_err() {
-                // Home says what comes of it, and still has everything.
+                // Home still has all the data, so let it determine the result.
                 lock(&flow.state).forget();
                 return Read::Ask;
             }
@@ -264,7 +269,8 @@ impl Streams {
         Read::Some(count)
     }
 
-    /// Takes bytes of which home has told from the connection itself, once `give` has had them.
+    /// Reads bytes that home has announced directly from the socket. Consumes them only after `give` has
+    /// succeeded.
     fn take(
         &self,
         flow: &Flow,
@@ -280,7 +286,8 @@ impl Streams {
         if buffer.len() < count {
             buffer.resize(count, 0);
         }
-        // The end is told of as one byte more. At the end, and if less will not do, home says what comes of it.
+        // Home announces end of file as one extra byte. At end of file, or if `how.all` cannot be satisfied,
+        // the read goes to home.
         let there = peek(socket, &mut buffer[..count]).unwrap_or(0);
         let given = there > 0 && (there == count || !how.all) && give(&buffer[..there]).is_ok();
         let taken = match given && !how.peek {
@@ -294,7 +301,7 @@ impl Streams {
         drop(buffers);
         let mut state = lock(&flow.state);
         if !given || !how.peek && taken != there {
-            // What is to be known of it, home says.
+            // The cached state is unreliable, so fall back to home.
             state.forget();
         }
         if let Some(here) = &mut state.here {
@@ -307,7 +314,8 @@ impl Streams {
         }
     }
 
-    /// A guest lets go of it: nothing here is to keep it open. Of one that other guests have as well, home tells from now on what has come.
+    /// Drops the session's copy of a socket that a guest closes, so that the copy does not keep it open. If
+    /// other guests share the socket, home sends its data over the link from now on.
     pub(super) fn let_go(&self, shared: &Shared, (handle, pid): (u64, u32)) {
         let Some(flow) = self.flow(handle) else {
             return;
@@ -321,7 +329,7 @@ impl Streams {
         }
     }
 
-    /// Takes what home has handed over.
+    /// Attaches sockets that home has handed over to their streams.
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
             if let Some(flow) = self.flow(handle) {
@@ -334,10 +342,10 @@ impl Streams {
         }
     }
 
-    /// Writes without asking; false if home has to be asked.
+    /// Writes to a stream without waiting for home. Returns false if the write must be sent synchronously.
     ///
     /// # Errors
-    /// The connection's, which nobody is told again.
+    /// Returns the connection's pending error, which is reported only once.
     pub fn write(&self, shared: &Shared, (handle, pid): (u64, u32), data: &[u8]) -> Result<bool, i32> {
         if data.is_empty() {
             return self.take_failure(handle).map_or(Ok(false), Err);
@@ -357,16 +365,17 @@ impl Streams {
             let here = state.here.as_ref().filter(|_| !state.written);
             let connection = here.map(|here| Arc::clone(&here.connection));
             if connection.is_some() && !shared.writer.is_quiet() && state.settling < SETTLING_MAX {
-                // By its answer home says that it has done what it was told before.
+                // The reply to a synchronous write confirms that home has processed all earlier frames.
                 state.settling += 1;
                 return Ok(false);
             }
             connection.filter(|_| shared.writer.is_quiet())
         };
-        // Whoever hears of this may look at what has been done before it: nothing of that is on its way.
+        // The peer may inspect the effects of earlier operations, so write directly only if none is in
+        // flight.
         let written = match connection.as_ref().and_then(|connection| connection.socket()) {
             Some(socket) => match write_at_once(socket, data)? {
-                // What comes of that home says.
+                // Let home determine the result.
                 0 => return Ok(false),
                 written => written,
             },
@@ -389,13 +398,14 @@ impl Streams {
         Ok(true)
     }
 
-    /// A call has failed after a part of it was done, of which its caller is told. If home says why only once, the next one hears it.
+    /// Saves the error of a partially completed call, which returns a short count. If home reports the error
+    /// only once, the next call receives it.
     pub fn keep_failure(&self, handle: u64, errno: i32) {
         if !is_told_once(errno) {
             return;
         }
         if handle & NODE_HANDLE == 0 {
-            // One that a job began with.
+            // An object that the job inherited.
             lock(&self.flows).entry(handle).or_default();
         }
         if let Some(flow) = self.flow(handle) {
@@ -408,16 +418,16 @@ impl Streams {
         lock(&self.flow(handle)?.state).failed.take()
     }
 
-    /// Whether so many bytes could be written without asking, as it is now.
+    /// Returns whether the current write credit covers `bytes`.
     pub fn may_write(&self, handle: u64, bytes: usize) -> bool {
         self.flow(handle)
             .is_some_and(|flow| lock(&flow.state).has_room(bytes))
     }
 
-    /// Takes in what home says, in the link's order. Those who wait for it are woken.
+    /// Applies stream updates from home, and wakes waiting readers and pollers. Must be called in link order.
     ///
     /// # Errors
-    /// If it makes no sense.
+    /// Fails if the payload is malformed.
     pub fn hear(&self, shared: &Shared, payload: &[u8]) -> Result<(), LinkError> {
         for news in streams::decode(payload)? {
             let handle = news.head.handle.get();

@@ -1,4 +1,4 @@
-//! What is said in requests beyond what the kernel says.
+//! Adds information to FUSE requests that the kernel does not supply.
 
 use afield_abi::fuse::{
     ACCESS_DIRECTORY, AccessRequest, FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_BEHIND, LOCK_DESCRIPTION,
@@ -12,14 +12,14 @@ use crate::fs::Request;
 use crate::leases::Lease;
 use crate::session::Shared;
 
-/// Says in a request whose it is, as home knows him.
+/// Replaces the pid in a request with the caller's home pid.
 pub(super) fn set_caller(request: &mut Request<'_>, caller: Option<(i32, u32)>) {
     let pid = caller.map_or(0, |(_, pid)| pid);
     let at = std::mem::offset_of!(RequestHeader, pid);
     request.bytes[at..at + 4].copy_from_slice(&pid.to_ne_bytes());
 }
 
-/// Says in a write where its data is, if that does not follow.
+/// Stores the location of a write's data in the request, if the data is in shared memory.
 pub(super) fn share_write(request: &mut Request<'_>) {
     let Some((place, _)) = request.data.as_ref().map(Lease::place) else {
         return;
@@ -34,7 +34,7 @@ pub(super) fn share_write(request: &mut Request<'_>) {
     }
 }
 
-/// Lends home a place for what is read, if there is one.
+/// Attaches a shared memory buffer to a read request, if one is available.
 pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
     let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
     let Some(Ok((record, _))) = body.map(ReadRequest::mut_from_prefix) else {
@@ -51,8 +51,8 @@ pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
     request.data = lease;
 }
 
-/// A directory's `flock`, as home takes it. The tracer has made it what it is (`trace::locks`).
-/// `None` for any other command.
+/// Converts the ioctl that the tracer substitutes for `flock` on a directory (`trace::locks`) into a lock
+/// request for home. Returns `None` for any other ioctl.
 pub(super) fn directory_lock(request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
     let control: IoctlRequest = request.record()?;
     if control.command != FLOCK_DIRECTORY || control.flags & ioctl_flag::DIRECTORY == 0 {
@@ -87,7 +87,7 @@ pub(super) fn directory_lock(request: &Request<'_>) -> Result<Option<Vec<u8>>, i
     Ok(Some([header.as_bytes(), lock.as_bytes()].concat()))
 }
 
-/// Whether a file is to be cut by who does not ask to write to it.
+/// Returns whether a request opens a file with `O_RDONLY | O_TRUNC`.
 pub(super) fn cuts_for_reading(request: &Request<'_>) -> bool {
     let flags = match (request.opcode, request.record::<OpenRequest>()) {
         (Opcode::Open, Ok(open)) => open.flags,
@@ -96,7 +96,8 @@ pub(super) fn cuts_for_reading(request: &Request<'_>) -> bool {
     flags & libc::O_TRUNC as u32 != 0 && flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32
 }
 
-/// FUSE does not tell locks of open descriptions from those of processes; the call that waits for it does.
+/// Flags a request for an open file description lock. FUSE does not distinguish these from process-associated
+/// locks, so the caller's system call is inspected.
 pub(in crate::fs) fn mark_description_lock(tid: i32, request: &mut [u8]) {
     let commands = [libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
     let by_description = current_call(tid).is_some_and(|call| {
@@ -108,7 +109,7 @@ pub(in crate::fs) fn mark_description_lock(tid: i32, request: &mut [u8]) {
     }
 }
 
-/// Whether a lock is dropped. The request says then that nobody waits for that.
+/// Returns whether a request is an unlock, and if so marks it as asynchronous.
 pub(super) fn drops_lock(request: &mut Request<'_>) -> bool {
     if !matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait) {
         return false;
@@ -124,8 +125,8 @@ pub(super) fn drops_lock(request: &mut Request<'_>) -> bool {
     drops
 }
 
-/// Asking whether a directory may be searched is the last that `chdir` does before it changes the working directory, which
-/// is the deputy's, too.
+/// Flags an access request made by `chdir` or `fchdir`, so that the deputy changes its working directory too.
+/// This check is the call's last step before the change. Returns whether the request was flagged.
 pub(super) fn mark_directory(tid: i32, request: &mut [u8]) -> bool {
     let changes = |call: CurrentCall| matches!(call.number as i64, libc::SYS_chdir | libc::SYS_fchdir);
     let body = request.get_mut(size_of::<RequestHeader>()..);

@@ -1,13 +1,16 @@
-//! Locks that home takes when it makes a file.
+//! Speculative locks that home takes when it creates a file.
 //!
-//! Some programs create a file and lock it (`flock`), and rely on nobody else locking it in between: each JVM does so at its start. Natively the gap is microseconds, here it
-//! would be a round trip. So home locks the file when it creates it, and the session answers the caller's `flock`.
+//! Some programs create a file, lock it with `flock`, and assume that no other process locks it in between;
+//! every JVM does so at startup. Natively the gap is microseconds, but here it would be a round trip. Home
+//! therefore locks the file when it creates it, and the session answers the caller's `flock` locally.
 //!
-//! The session remembers which programs do that, by the program's file, and the access mode and permissions of the new file. Of an unknown program it expects a lock if the
-//! file is opened for reading and writing, and only its owner may use it.
+//! The session learns which programs do this, keyed by the executable and by the new file's access mode and
+//! permissions. For an unknown program it predicts a lock if the file is opened read-write with mode 0600.
 //!
-//! If the program does anything else with the file first, the session has home drop the lock, ahead of that request. It does so in any case after [`WAIT_GUESSED`], or
-//! [`WAIT_KNOWN`] if the program has locked such a file before. Until then others find the file locked. Home never locks an existing file in this way.
+//! If the program first uses the file in any other way, the session releases the lock before forwarding that
+//! request. An unclaimed lock is also released after [`WAIT_GUESSED`], or after [`WAIT_KNOWN`] if the program
+//! has locked such a file before. Until then, other processes find the file locked. Existing files are never
+//! locked speculatively.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,31 +29,33 @@ use crate::fs::coherent::handle_at;
 use crate::fs::{Request, lock};
 use crate::session::{self, Shared};
 
-/// How long a lock is kept for a caller that may not want it: it may be waiting for a processor, or for a page of its program.
+/// How long a speculative lock is held for a program not known to lock. Allows for the caller waiting for a
+/// CPU or a page fault.
 const WAIT_GUESSED: Duration = Duration::from_millis(50);
 
-/// The same for one that is going to.
+/// How long a speculative lock is held for a program that has locked such a file before.
 const WAIT_KNOWN: Duration = Duration::from_secs(1);
 
-/// How often locks are looked at that nobody has asked for.
+/// Interval between checks for expired speculative locks.
 const PERIOD: Duration = Duration::from_millis(10);
 
-/// Most ways of making files that are remembered.
+/// Maximum number of remembered file creation patterns.
 const HABITS_MAX: usize = 1024;
 
-/// How a program makes a file that it may lock.
+/// A file creation pattern, used to predict whether the program will lock the new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Way {
-    /// The node of the file that it executes.
+    /// The inode of the program's executable.
     program: u64,
-    /// Access mode.
+    /// The access mode of the open (`O_ACCMODE`).
     access: u32,
-    /// Permissions.
+    /// The permission bits of the new file.
     mode: u32,
 }
 
 impl Way {
-    /// `None` for files that are not made to be locked: their caller insists on a new one, empties it or appends to it.
+    /// Returns the pattern of a create request, or `None` if `O_EXCL`, `O_TRUNC` or `O_APPEND` suggests that
+    /// the file will not be locked.
     fn of(program: u64, create: &CreateRequest) -> Option<Self> {
         let others = (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) as u32;
         (create.flags & others == 0).then_some(Self {
@@ -60,54 +65,54 @@ impl Way {
         })
     }
 
-    /// Whether it looks like a lock file.
+    /// Returns whether the pattern is typical of a lock file.
     fn is_likely(self) -> bool {
         self.access == libc::O_RDWR as u32 && self.mode == 0o600
     }
 }
 
-/// A file is being made.
+/// A pending create request for a file that the caller may lock next.
 #[derive(Debug, Clone, Copy)]
 pub struct Making {
     way: Way,
-    /// Whose request it is, as home knows him.
+    /// The request's header, with the caller's home pid.
     header: RequestHeader,
 }
 
-/// A new open file that nobody has used yet.
+/// A newly created open file that has not been used yet.
 #[derive(Debug)]
 struct Unused {
     making: Making,
     node: u64,
-    /// Home has locked it, and the lock is kept until then.
+    /// The expiry time of the speculative lock, if home has taken one.
     locked: Option<Instant>,
 }
 
-/// An early lock that has to be dropped.
+/// An unclaimed speculative lock that must be released.
 #[derive(Debug, PartialEq, Eq)]
 struct Unasked {
     handle: u64,
     node: u64,
 }
 
-/// What a request means for an early lock.
+/// The effect of a request on a speculative lock.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
-    /// Nothing.
+    /// The request needs no special handling.
     Other,
-    /// The caller wants what it has.
+    /// The request asks for the lock that is already held.
     Wanted,
-    /// It does not.
+    /// The caller does not want the lock, which must be released.
     Unasked(Unasked),
 }
 
-/// Files that have just been made.
+/// Newly created files and the learned lock predictions.
 #[derive(Debug, Default)]
 struct Table {
     unused: HashMap<u64, Unused>,
-    /// Whether files that are made like this are locked at once.
+    /// For each creation pattern, whether the program locked the file immediately last time.
     habits: HashMap<Way, bool>,
-    /// Somebody looks after the locks.
+    /// The thread that expires speculative locks is running.
     watched: bool,
 }
 
@@ -116,7 +121,7 @@ impl Table {
         self.habits.get(&way).copied().unwrap_or(way.is_likely())
     }
 
-    /// How long a lock is kept for somebody who makes a file like this.
+    /// Returns how long a speculative lock is held for this creation pattern.
     fn wait(&self, way: Way) -> Duration {
         match self.habits.get(&way) {
             Some(true) => WAIT_KNOWN,
@@ -131,7 +136,8 @@ impl Table {
         self.habits.insert(way, locks);
     }
 
-    /// An open file is used for the first time. `locks`: `None` for anything but `flock`, else whether that takes an exclusive lock.
+    /// Records the first use of a new file. `locks` is `None` for anything but `flock`, and otherwise says
+    /// whether the lock is exclusive.
     fn used(&mut self, handle: u64, locks: Option<bool>) -> Use {
         let Some(unused) = self.unused.remove(&handle) else {
             return Use::Other;
@@ -143,12 +149,12 @@ impl Table {
                 handle,
                 node: unused.node,
             }),
-            // It is made another lock, or dropped.
+            // The request itself converts or releases any speculative lock.
             (Some(_), Some(false)) | (None, _) => Use::Other,
         }
     }
 
-    /// Locks that were taken so long ago that nobody will ask for them.
+    /// Removes and returns the speculative locks that have expired unclaimed.
     fn overdue(&mut self, now: Instant) -> Vec<(Making, Unasked)> {
         let overdue = self
             .unused
@@ -163,11 +169,11 @@ impl Table {
     }
 }
 
-/// Locks that are taken early.
+/// A session's speculative locks on newly created files.
 #[derive(Debug, Default)]
 pub struct EarlyLocks {
     table: Mutex<Table>,
-    /// New files that nobody has used.
+    /// Number of new files that have not been used yet; readable without locking the table.
     unused: AtomicUsize,
 }
 
@@ -179,7 +185,7 @@ impl EarlyLocks {
         result
     }
 
-    /// A file is to be made. Asks home to lock it if the caller is going to.
+    /// Flags a create request so that home locks the file, if the caller is predicted to lock it.
     pub fn ask(&self, shared: &Shared, request: &mut Request<'_>) -> Option<Making> {
         let (_, pid) = shared.guests.find_inner(request.header.pid)?;
         let program = shared.guests.lock().process(pid)?.program;
@@ -196,7 +202,7 @@ impl EarlyLocks {
         Some(Making { way, header })
     }
 
-    /// It has been made, and maybe locked.
+    /// Records a newly created file, and starts the expiry thread if home has locked it.
     pub fn made(&self, shared: &Arc<Shared>, making: Making, node: u64, open: &OpenReply) {
         let is_locked = open.open_flags & open_reply_flag::LOCKED != 0;
         let begins = self.change(|table| {
@@ -214,20 +220,21 @@ impl EarlyLocks {
         let watched = Arc::clone(shared);
         if let Err(error) = session::start("locks", move || watch(&watched)) {
             debug!("maintaining locks: {error}");
-            // Who delivers what home says must not wait for those who serve files.
+            // The thread that delivers frames from home must not block on the FUSE server.
             shared.with_memory(Box::new(|shared| {
                 give_back_overdue(shared, Instant::now() + WAIT_KNOWN);
             }));
         }
     }
 
-    /// An open file is used. True if the caller has the lock already that it asks for.
+    /// Records the use of an open file. Returns true if the request asks for a lock that is already held
+    /// speculatively.
     pub fn grants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         if self.unused.load(Ordering::Acquire) == 0 {
             return false;
         }
         let (handle, locks) = match request.opcode {
-            // They say what it is, and leave it as it is.
+            // Reading attributes does not count as using the file.
             Opcode::GetAttributes | Opcode::Statx => return false,
             Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
                 match request.record::<LockRequest>() {
@@ -260,7 +267,7 @@ impl EarlyLocks {
     }
 }
 
-/// Looks after locks until there is none left that nobody has asked for.
+/// Expires speculative locks periodically until none remain unclaimed.
 fn watch(shared: &Shared) {
     loop {
         std::thread::sleep(PERIOD);
@@ -270,9 +277,9 @@ fn watch(shared: &Shared) {
     }
 }
 
-/// True if that leaves none to look after.
+/// Releases expired speculative locks. Returns true if none remain unclaimed.
 fn give_back_overdue(shared: &Shared, now: Instant) -> bool {
-    // Nobody asks for a lock while it is given back.
+    // Block request processing so that no lock request races with the release.
     let _reading = lock(&shared.files.reading);
     let (overdue, is_over) = shared.files.home.early_locks.change(|table| {
         let overdue = table.overdue(now);
@@ -285,7 +292,7 @@ fn give_back_overdue(shared: &Shared, now: Instant) -> bool {
     is_over
 }
 
-/// Home drops a lock before it does anything that it is told later.
+/// Releases a speculative lock asynchronously. Home does so before any later request.
 fn give_back(shared: &Shared, of: &RequestHeader, unasked: &Unasked) {
     let unique = shared.files.coherent.own_number();
     let header = RequestHeader {
@@ -345,7 +352,7 @@ mod tests {
         let private = way(libc::O_RDWR | libc::O_CREAT, libc::S_IFREG | 0o600).unwrap();
         let public = way(libc::O_RDWR | libc::O_CREAT, libc::S_IFREG | 0o666).unwrap();
         assert!(made(&mut table, 1, private) && !made(&mut table, 2, public));
-        // One that is locked, and one that is written.
+        // The public file is locked first; the private one is written first.
         assert_eq!(table.used(2, Some(true)), Use::Other);
         assert_eq!(
             table.used(1, None),
@@ -354,7 +361,7 @@ mod tests {
         assert_eq!(table.used(1, None), Use::Other);
         assert!(!made(&mut table, 3, private) && made(&mut table, 4, public));
         assert_eq!(table.used(4, Some(true)), Use::Wanted);
-        // A shared lock takes its place at home.
+        // A shared lock replaces the speculative lock at home.
         assert!(made(&mut table, 5, public));
         assert_eq!(table.used(5, Some(false)), Use::Other);
         assert!(table.expects(public));
@@ -370,10 +377,10 @@ mod tests {
         let overdue = table.overdue(now + WAIT_GUESSED * 2);
         assert_eq!(overdue[0].1, Unasked { handle: 1, node: 101 });
         assert!(table.unused.is_empty() && !table.expects(way));
-        // What home has not locked is nobody's to give back.
+        // A file that home has not locked has no lock to release.
         assert!(!made(&mut table, 2, way));
         assert!(table.overdue(now + WAIT_KNOWN * 2).is_empty());
-        // Who has locked another one before gets more time.
+        // A program that has locked such a file before gets more time.
         table.used(2, Some(true));
         assert!(made(&mut table, 3, way));
         assert!(table.overdue(now + WAIT_GUESSED * 2).is_empty());

@@ -1,4 +1,4 @@
-//! Lookups that the kernel has forgotten.
+//! Handles FUSE `FORGET` requests.
 
 use afield_abi::fuse::{BatchForgetRequest, ForgetOne, ForgetRequest, Opcode, RequestHeader};
 use afield_link::frame::{FILE_ID, Kind};
@@ -8,17 +8,17 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{HANDLE, HIDDEN, PROC, Request, SPECIAL, lock};
 use crate::session::Shared;
 
-/// The node of home that a lookup count belongs to; `None` if home does not count it.
+/// Returns the home inode that holds the lookup count for `node`, or `None` if home keeps no count.
 fn counted(shared: &Shared, node: u64) -> Option<u64> {
     if node & SPECIAL != 0 {
-        // It was looked up once.
+        // A special file's proxy inode has exactly one lookup.
         shared.files.special.forget(node)
     } else {
         (node & (HANDLE | HIDDEN | PROC) == 0).then_some(node)
     }
 }
 
-/// Lookups are forgotten: those of home's nodes are passed on.
+/// Handles `FORGET` and `BATCH_FORGET`, forwarding the counts for home's inodes.
 pub fn forget(shared: &Shared, request: &Request<'_>) {
     let mut forgets = Vec::new();
     if request.opcode == Opcode::Forget {
@@ -57,7 +57,7 @@ pub fn forget(shared: &Shared, request: &Request<'_>) {
     send_forgets(shared, &forgets);
 }
 
-/// Home is told of forgotten lookups.
+/// Sends home a batch of lookup count decrements.
 pub fn send_forgets(shared: &Shared, forgets: &[ForgetOne]) {
     if forgets.is_empty() {
         return;

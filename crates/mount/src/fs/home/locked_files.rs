@@ -1,7 +1,9 @@
-//! Open files that are locked as such (`flock`, and locks of open file descriptions).
+//! Tracks open files that hold `flock` or open file description locks.
 //!
-//! Home has such an open file for one of a guest's, and whoever is to go on having the lock has to get that one and no other of the same file. The kernel does not say which open file a descriptor is
-//! of, but names it in each request. So init, which may hold files of the world, asks for a lock far behind all that programs lock, and that request is not passed on.
+//! Each such file has its own handle at home, and transferring the lock requires exactly that handle. The
+//! kernel does not expose the FUSE handle behind a descriptor, but includes it in every request. So init,
+//! which may hold files in the sandbox, tests for a lock at an offset far beyond any that programs use, and
+//! the session intercepts this probe.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
@@ -12,25 +14,25 @@ use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
-/// Locks from this byte on are questions: the rest is a question's number.
+/// Lock tests at or above this offset are probes by init. The distance from this offset is the probe's ID.
 pub const NAMED_FROM: i64 = i64::MAX - (1 << 40);
 
-/// The open files, by the kernel's numbers for them.
+/// The FUSE handles of open files that may hold `flock` or open file description locks.
 #[derive(Debug, Default)]
 pub struct LockedFiles {
     files: Mutex<HashSet<u64>>,
     question_next: AtomicU32,
-    /// What the kernel has named, by question.
+    /// The FUSE handle that each probe has revealed, by probe ID.
     named: Mutex<HashMap<u32, u64>>,
 }
 
 impl LockedFiles {
-    /// There are none.
+    /// Returns true if no open file is locked.
     pub fn is_empty(&self) -> bool {
         lock(&self.files).is_empty()
     }
 
-    /// A guest takes or drops a lock.
+    /// Records a guest's lock or unlock request.
     pub(super) fn note(&self, request: &Request<'_>) {
         let Ok(record) = request.record::<LockRequest>() else {
             return;
@@ -38,24 +40,24 @@ impl LockedFiles {
         if record.flags & (LOCK_FLOCK | LOCK_DESCRIPTION) == 0 {
             return;
         }
-        // To drop some of an open file's locks may leave others.
+        // Unlocking a byte range may leave other ranges locked.
         match record.flags & LOCK_FLOCK != 0 && record.lock.kind as i32 == libc::F_UNLCK {
             true => lock(&self.files).remove(&record.handle),
             false => lock(&self.files).insert(record.handle),
         };
     }
 
-    /// An open file is closed.
+    /// Stops tracking a file handle that has been released.
     pub(super) fn closed(&self, handle: u64) {
         lock(&self.files).remove(&handle);
     }
 
-    /// The number of a new question.
+    /// Allocates an ID for a probe that finds the FUSE handle behind a descriptor.
     pub fn new_question(&self) -> u32 {
         self.question_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Answers init's question.
+    /// If a request is a probe by init, records its file handle and returns the reply.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;
@@ -72,7 +74,7 @@ impl LockedFiles {
         Some(data_reply(request.header.unique, &[free.as_bytes()]))
     }
 
-    /// What the kernel has named, if it is locked.
+    /// Takes the file handle that a probe has revealed, and returns it if that file is locked.
     pub fn named(&self, question: u32) -> Option<u64> {
         let handle = lock(&self.named).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)

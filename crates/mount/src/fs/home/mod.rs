@@ -1,4 +1,5 @@
-//! Driver of home's tree: relays requests to home's file service and passes the replies on.
+//! The FUSE driver for home's tree. Forwards requests to home's file service and passes the replies to the
+//! kernel.
 
 mod cgroup;
 pub(super) mod changes;
@@ -43,37 +44,37 @@ use crate::session::Shared;
 use crate::sys::inodes::fuse_node;
 use crate::sys::process;
 
-/// The driver.
+/// The FUSE driver for home's file tree.
 #[derive(Debug)]
 pub struct Home {
-    /// Special files that init has mounted something on: they must stay what they are.
+    /// Special files that init has used as mount points. They must not be replaced by proxy inodes.
     mounted: Mutex<HashSet<u64>>,
-    /// Owners, where the world cannot show them.
+    /// Owner translation, if the sandbox does not map all of home's user and group IDs.
     owners: Option<Owners>,
     /// The home user is root.
     privileged: bool,
-    /// The kernel can map files that it reads and writes past its cache.
+    /// The kernel supports `mmap` on files opened for FUSE direct I/O.
     direct: AtomicBool,
-    /// Open files through which nothing can be written: closing one tells home nothing.
+    /// Read-only file handles, whose `FLUSH` need not be sent to home.
     readers: Mutex<HashSet<u64>>,
-    /// What guests poll of files that home does not speak of: the kernel is made to ask again from time to time.
+    /// Poll handles of files for which home sends no readiness notifications. They are woken periodically.
     polled: Mutex<HashSet<u64>>,
-    /// Nodes on which locks have been asked for: closing one of their files may drop a lock.
+    /// Inodes on which locks have been requested. Closing any descriptor for them may release a lock.
     locked: Mutex<HashSet<u64>>,
     /// Guests whose descriptors are being replaced.
     replacing: Mutex<Vec<u32>>,
-    /// Open files that are locked as such.
+    /// Open files that hold `flock` or open file description locks.
     pub locked_files: LockedFiles,
-    /// Locks that are taken before they are asked for.
+    /// Speculative locks on newly created files.
     early_locks: EarlyLocks,
     pub limit_files: cgroup::LimitFiles,
 }
 
-/// Most open files of which the kernel is made to ask again.
+/// Maximum number of poll handles that are woken periodically.
 const POLLED_MAX: usize = 1024;
 
 impl Home {
-    /// A driver for a world that shows owners in this way, and knows at least this one.
+    /// Creates the driver for a sandbox with the ID mapping `ids`, which includes at least `owner`.
     pub fn new(ids: Ids, owner: Owner) -> Self {
         Self {
             mounted: Mutex::default(),
@@ -94,19 +95,19 @@ impl Home {
         }
     }
 
-    /// Tells what the kernel can do.
+    /// Records the capabilities negotiated in `FUSE_INIT`.
     pub fn set_flags(&self, flags: u64) {
         self.direct
             .store(flags & init_flag::DIRECT_IO_ALLOW_MMAP != 0, Ordering::Relaxed);
     }
 
-    /// What the caller waits for, if a request closes a file.
+    /// Decides whether a `FLUSH` must wait for home. Returns `Waits` for all other requests.
     fn closing(&self, shared: &Shared, request: &Request<'_>) -> Closing {
         if request.opcode != Opcode::Flush {
             return Closing::Waits;
         }
         if request.header.pid == INIT {
-            // It only keeps files for guests, and must not wait for home.
+            // Init only holds files on behalf of guests, and must not wait for home.
             return Closing::Settled;
         }
         let Ok(FlushRequest { handle, .. }) = request.record() else {
@@ -128,7 +129,7 @@ impl Home {
         }
     }
 
-    /// Takes note of what requests mean for closing.
+    /// Updates the per-file state that a request affects, mainly to decide how later closes are handled.
     fn note(&self, shared: &Shared, request: &Request<'_>) {
         if let Some(contents) = &shared.files.contents {
             contents.note(request);
@@ -153,8 +154,8 @@ impl Home {
         }
     }
 
-    /// What home does not say the changes of is read and written past the node's cache: asking whether that is still valid costs as
-    /// much as reading.
+    /// Sets the caching flags in an open reply and registers the handle. Files for which home sends no
+    /// invalidations use direct I/O, because revalidating the cache would cost as much as reading.
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: Opening) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
@@ -181,13 +182,13 @@ impl Home {
         }
     }
 
-    /// Has the kernel ask about files that guests poll.
+    /// Wakes the guests that poll files in home's tree, so that the kernel polls again.
     pub fn ask_polled(&self, connections: &Connections) {
         let polled = std::mem::take(&mut *lock(&self.polled));
         polled.into_iter().for_each(|handle| connections.wake(handle));
     }
 
-    /// A guest that comes from elsewhere may have locks on this file.
+    /// Records that a guest moving to this node may hold locks on a file.
     pub fn note_locks(&self, node: u64) {
         lock(&self.locked).insert(node);
     }
@@ -203,22 +204,22 @@ impl Home {
         *lock(&self.replacing) = pids;
     }
 
-    /// Whether a guest may hold a lock, so that home must learn of closed files in good time.
+    /// Returns whether any guest may hold a lock, in which case closes must reach home promptly.
     pub fn has_locks(&self) -> bool {
         !lock(&self.locked).is_empty()
     }
 
-    /// Whether the home user may do what the node's kernel refuses to everybody in a world.
+    /// Returns whether the home user is root, and may thus do what the node's kernel denies inside a sandbox.
     pub fn is_privileged(&self) -> bool {
         self.privileged
     }
 
-    /// The owners, if they have to be corrected.
+    /// Returns the owner translation, if the sandbox needs one.
     pub fn owners(&self) -> Option<&Owners> {
         self.owners.as_ref()
     }
 
-    /// What is to be remembered of a request.
+    /// Returns the context needed to process the reply to a request, if any.
     fn asked(&self, shared: &Shared, request: &mut Request<'_>) -> Option<Asked> {
         let inner = request.header.pid;
         match request.opcode {
@@ -290,7 +291,7 @@ impl Driver for Home {
 }
 
 impl Home {
-    /// Asks home, if the answer is not known here.
+    /// Serves a request from the caches, or forwards it to home.
     pub(super) fn relay(&self, shared: &Arc<Shared>, mut request: Request<'_>) -> Result<Outcome, i32> {
         let unique = request.header.unique;
         if let Some(reply) = self.locked_files.answer(&request) {
@@ -320,7 +321,7 @@ impl Home {
         let is_sought = found.is_some();
         if found.is_none() && cuts_for_reading(&request) {
             let node = request.header.node;
-            // The kernel looks after that only when home has cut it.
+            // The kernel would check for `ETXTBSY` only after home has truncated the file.
             let look = move |shared: &Shared| match is_executed(shared, node) {
                 true => Err(libc::ETXTBSY),
                 false => Ok(Found::Unexecuted),
@@ -388,7 +389,7 @@ impl Home {
             }
         }
         if drops_lock(&mut request) {
-            // It cannot fail, and whatever is sent later finds it dropped.
+            // An unlock cannot fail, and home executes it before any later request.
             shared.files.coherent.unsent(unique);
             set_caller(&mut request, caller);
             self.send(shared, &request, request.bytes)?;
@@ -416,7 +417,7 @@ impl Home {
             }
         }
         if let Some(filling) = filling {
-            // What it is has to pass here.
+            // The data must pass through the session so that the pages can be snapshotted.
             shared.files.expect(unique, Pending::Home(Asked::Fill(filling)));
             set_caller(&mut request, caller);
             return self.send(shared, &request, request.bytes);
@@ -432,7 +433,7 @@ impl Home {
         if request.opcode == Opcode::Write {
             let course = shared.files.write_behind.write(&mut request, Instant::now());
             if !matches!(course, Ok(Some(Course::Wait(_)) | None)) {
-                // Nobody waits for home's reply.
+                // The caller does not wait for home's reply.
                 shared.files.coherent.unsent(unique);
             }
             if course.is_err() {
@@ -507,7 +508,8 @@ impl Home {
         Ok(Outcome::Reply(answer))
     }
 
-    /// Home is told that a file is closed, and says what has become of it. The caller goes on.
+    /// Answers a `FLUSH` immediately and sends it to home asynchronously. Home's reply confirms earlier
+    /// writes.
     fn close_behind(&self, shared: &Arc<Shared>, request: &mut Request<'_>) -> Result<Outcome, i32> {
         let closed = Ok(Outcome::Reply(super::error_reply(request.header.unique, 0)));
         let FlushRequest { handle, .. } = request.record()?;
@@ -531,7 +533,8 @@ impl Home {
         closed
     }
 
-    /// Home sets what is certain to be set. The kernel is to ask what it makes of that when somebody wants to know.
+    /// Sends a `SETATTR` that is certain to succeed asynchronously. The predicted attributes in the reply are
+    /// uncacheable, so the kernel fetches the real ones when needed.
     fn set_behind(
         &self,
         shared: &Shared,
@@ -554,8 +557,8 @@ impl Home {
         )))
     }
 
-    /// A file is written that may be mapped. If the kernel writes out pages of which guests have stored only parts, home gets these, behind, and
-    /// this is the reply.
+    /// Handles a write to a file that may be mapped. For the writeback of partly modified pages, sends only
+    /// the modified ranges, asynchronously, and returns the reply. Otherwise returns `None`.
     fn write_stored(&self, shared: &Arc<Shared>, request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
         let record: WriteRequest = request.record()?;
         let bytes = request.to_vec();
@@ -593,7 +596,7 @@ impl Home {
                 bytes: &mut bytes,
                 data: None,
             };
-            // Pages are always behind.
+            // Page writeback is always asynchronous.
             shared.files.write_behind.write(&mut request, Instant::now())?;
             self.send(shared, &request, request.bytes)?;
             shared.files.coherent.sent_behind(&request);
@@ -608,7 +611,7 @@ impl Home {
         )))
     }
 
-    /// Serves a read from what the node has kept, or asks home so that it can be kept.
+    /// Serves a read from the content cache, or fetches the data from home so that it can be cached.
     fn read_kept(
         &self,
         shared: &Arc<Shared>,
@@ -651,13 +654,15 @@ impl Home {
     }
 }
 
-/// Whether anybody hears how a close went. What was written goes home before whatever the process or its parent tells next.
+/// Returns whether the caller sees the result of a close, which it does not during exit or `execve`. Its
+/// writes still reach home before any later message from the process or its parent.
 fn is_answer_heard(shared: &Shared, inner: u32) -> bool {
     let caller = shared.guests.find_inner(inner);
     caller.is_none_or(|(tid, _)| process::has_program(tid))
 }
 
-/// A job begins where its deputy is. Home is told, and has nothing to answer.
+/// Answers a job's initial `chdir` locally, since the deputy is already in that directory. Home is notified
+/// but does not reply.
 fn begin_there(shared: &Shared, pid: u32, request: &mut Request<'_>) -> Result<Outcome, i32> {
     let unique = request.header.unique;
     if let Ok((header, body)) = RequestHeader::mut_from_prefix(request.bytes)
@@ -673,7 +678,7 @@ fn begin_there(shared: &Shared, pid: u32, request: &mut Request<'_>) -> Result<O
     Ok(Outcome::Reply(super::error_reply(unique, 0)))
 }
 
-/// Whether a guest executes the program that a node of home's is.
+/// Returns whether any guest is executing the given home inode.
 fn is_executed(shared: &Shared, node: u64) -> bool {
     shared.guests.leaders().into_iter().any(|(_, thread)| {
         let path = CString::new(format!("/proc/{thread}/exe")).unwrap_or_default();

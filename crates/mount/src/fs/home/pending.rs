@@ -1,4 +1,4 @@
-//! What is remembered of requests until home has answered, and what is done with the answers.
+//! Stores the context of requests forwarded to home, and post-processes their replies.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,76 +16,77 @@ use crate::fs::{OWN, contents, data_reply, dev, error_reply, lock, proc};
 use crate::leases::Lease;
 use crate::session::{Correction, Order, Shared};
 
-/// A relayed request whose reply is more than passed on.
+/// A forwarded request whose reply needs post-processing.
 #[derive(Debug)]
 pub enum Asked {
-    /// A lookup may find a special file, or `/proc`.
+    /// A lookup, which may find a special file or part of `/proc`.
     Lookup {
-        /// The looking thread, as the world knows it.
+        /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
-        /// What it means for `/proc`.
+        /// The `/proc` entry being looked up, if it needs special handling.
         proc: Option<proc::Sought>,
-        /// Where the controlling terminal's device is looked for.
+        /// The parent directory, if the name being looked up is `tty`.
         terminal: Option<u64>,
     },
-    /// The reply shows owners that have to be hidden.
+    /// A request whose reply contains owners that must be translated.
     Owner {
-        /// What was asked.
+        /// The request's opcode.
         opcode: Opcode,
     },
-    /// The reply has what a file system is natively, which the kernel does not show.
+    /// A `statfs`, whose reply includes the real file system type and mount flags, which FUSE does not pass
+    /// on.
     FileSystem {
-        /// The asking thread, as the world knows it.
+        /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
     },
-    /// The reply says how the kernel is to treat an open file.
+    /// An open or create, whose reply determines how the kernel caches the file.
     Open(Opening),
-    /// A write that its caller waits for.
+    /// A synchronous write.
     Write {
-        /// What its reply says of those before it, if they are kept account of.
+        /// The earlier writes that the reply confirms, if the file is tracked for write-behind.
         settling: Option<Settling>,
-        /// Where what is written is, until home has written it.
+        /// Keeps the shared memory buffer allocated until home has written its data.
         _data: Option<Lease>,
     },
-    /// The reply tells of failed writes before it, too.
+    /// A flush or `fsync`, whose reply also reports earlier write-behind errors.
     Settle(Settling),
-    /// The reply tells that writes before it are done, and nobody waits for it.
+    /// An asynchronous flush, whose reply confirms earlier writes.
     Flushed(Settling),
-    /// The reply has contents that can be kept.
+    /// A read whose data can be added to the content cache.
     Read(contents::Reading),
-    /// It has what the kernel fills pages with that may be mapped.
+    /// A read that fills pages that may be mapped, and must be snapshotted.
     Fill(Filling),
-    /// The reply has contents that nobody has asked for yet.
+    /// A read-ahead request issued by the session.
     Readahead(contents::Flight),
-    /// The reply tells half of what is true of a guest.
+    /// A read of a guest's `/proc` file, whose reply must be merged with the node's version.
     Merge(proc::Reading),
-    /// Home may wait long (for a lock).
+    /// A lock request, which may block at home for a long time.
     Wait {
-        /// The waiting thread, as the world knows it.
+        /// The waiting thread's ID in the sandbox's pid namespace.
         inner: u32,
-        /// It has a signal.
+        /// A signal has interrupted the waiting thread.
         interrupted: bool,
-        /// To the kernel it is device control of a directory.
+        /// The kernel issued the request as an ioctl on a directory, and expects an ioctl reply.
         controls: bool,
     },
 }
 
-/// How a file is opened.
+/// The parameters of a pending open or create request.
 #[derive(Debug, Clone, Copy)]
 pub struct Opening {
-    /// What was asked.
+    /// The request's opcode.
     pub(super) opcode: Opcode,
-    /// The node; that of a new file the reply tells.
+    /// The inode being opened; zero for a new file, whose inode is in the reply.
     pub(super) node: u64,
-    /// The file cannot be written through it.
+    /// The file is opened read-only.
     pub(super) read_only: bool,
-    /// It can be read and written.
+    /// The file is opened read-write, which allows shared writable mappings.
     pub(super) is_mappable: bool,
-    /// Its contents are not for the kernel's cache, whatever home says of them.
+    /// The file must bypass the page cache even if home declares it cacheable.
     pub(super) uncached: bool,
-    /// How it is opened, if others may share it.
+    /// The cache key, if the home handle can be shared with other openers.
     pub(super) way: Option<Way>,
-    /// Who makes it, if it may be locked next.
+    /// The create request's context, if the caller may lock the file next.
     pub(super) making: Option<Making>,
 }
 
@@ -97,7 +98,7 @@ impl Opening {
             read_only: opcode == Opcode::OpenDirectory
                 || opcode == Opcode::Open && flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32,
             is_mappable: is_mappable(flags),
-            // Where a file ends, and so where something is appended, only home knows.
+            // Only home knows the file's current end, and thus where an append goes.
             uncached: flags & (libc::O_APPEND | libc::O_DIRECT) as u32 != 0,
             way,
             making: None,
@@ -106,7 +107,7 @@ impl Opening {
 }
 
 impl Asked {
-    /// The caller has a signal. True if home is to be asked to interrupt the request.
+    /// Records that a signal has interrupted the caller. Returns true if a cancellation must be sent to home.
     pub fn interrupt(&mut self) -> bool {
         match self {
             Self::Wait { interrupted, .. } => !std::mem::replace(interrupted, true),
@@ -115,16 +116,16 @@ impl Asked {
     }
 }
 
-/// Whether a file opened with these flags can be mapped so that stores change it.
+/// Returns whether a file opened with these flags allows shared writable mappings.
 fn is_mappable(flags: u32) -> bool {
     flags & libc::O_ACCMODE as u32 == libc::O_RDWR as u32
 }
 
-/// Makes an order of a reply.
+/// Wraps a FUSE reply in a command for the tracer.
 type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> Order>;
 
-/// Home's reply to a request that was remembered. What is to be done in place of passing it on is returned. With `passing`, it has
-/// overtaken other news, and what it says is for the asker alone.
+/// Post-processes home's reply to a request. Returns a constructor for a tracer command if the tracer must
+/// deliver the reply. If `passing`, the reply has overtaken an invalidation and must not be cached.
 pub fn replied(
     shared: &Arc<Shared>,
     asked: Asked,

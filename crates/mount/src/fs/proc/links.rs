@@ -1,14 +1,14 @@
-//! Links in `/proc` that lead to descriptors.
+//! Parses the paths of descriptor links in `/proc`.
 
 use crate::descriptors::HIDDEN_DIRECTORY;
 use crate::fs::handles::HIDDEN_PROC;
 
-/// The process and descriptor that a link's path names, if it is one in `/proc`.
+/// Returns the pid and descriptor number if `path` names a descriptor link in `/proc` or `/dev/fd`.
 pub fn descriptor_of_link(tid: i32, pid: u32, path: &[u8], directory: u32) -> Option<(u32, u32)> {
     let path = std::str::from_utf8(path).ok()?;
     let (directory, name) = match path.rsplit_once('/') {
         Some((directory, name)) => (directory.to_owned(), name),
-        // Relative to the working directory, or to a directory that is open.
+        // The path is relative to the working directory or to a directory descriptor.
         None => {
             let base = match directory as i32 {
                 libc::AT_FDCWD => "cwd".to_owned(),

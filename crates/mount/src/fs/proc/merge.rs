@@ -1,20 +1,22 @@
-//! `stat`, `status` and `limits` of a guest, made of what home says of the deputy and the node of the guest.
+//! Builds a guest's `stat`, `status` and `limits` files by merging the deputy's version at home with the
+//! guest's on the node.
 
-/// A file that is merged.
+/// A `/proc/PID` file that is merged from home's and the node's versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Merged {
-    /// One line of numbers.
+    /// `/proc/PID/stat`.
     Stat,
-    /// Lines of keys and values.
+    /// `/proc/PID/status`.
     Status,
-    /// Lines of limits.
+    /// `/proc/PID/limits`.
     Limits,
 }
 
-/// Fields of `stat`, counted from 1, that are the node's: use of memory and time, signals, addresses, processors.
+/// The fields of `stat` (numbered from 1) taken from the node: memory and CPU usage, signals, addresses and
+/// processors.
 const NODE_FIELDS: [std::ops::RangeInclusive<usize>; 4] = [9..=15, 20..=21, 23..=37, 39..=51];
 
-/// Keys of `status` that are the node's; also those that begin as one of [`NODE_PREFIXES`].
+/// The keys of `status` taken from the node, in addition to those that start with one of [`NODE_PREFIXES`].
 const NODE_KEYS: [&str; 13] = [
     "FDSize",
     "HugetlbPages",
@@ -33,7 +35,7 @@ const NODE_KEYS: [&str; 13] = [
 const NODE_PREFIXES: [&str; 6] = ["Vm", "Rss", "Speculation", "Cpus_", "Mems_", "x86_"];
 
 impl Merged {
-    /// The file of this name.
+    /// Returns the merged `/proc/PID` file with this name, if any.
     pub fn named(name: &[u8]) -> Option<Self> {
         match name {
             b"stat" => Some(Self::Stat),
@@ -43,7 +45,8 @@ impl Merged {
         }
     }
 
-    /// What the node's kernel says of the guest whose first thread is `leader`; `None` if the guest has just ended.
+    /// Reads the node's version of the file for the guest with thread group leader `leader`. Returns `None`
+    /// if the guest has just exited.
     pub fn of_node(self, leader: i32) -> Option<String> {
         let name = match self {
             Self::Stat => "stat",
@@ -53,7 +56,8 @@ impl Merged {
         std::fs::read_to_string(format!("/proc/{leader}/{name}")).ok()
     }
 
-    /// The file, made of what both say. A process that reads its `own` is running, though it waits for us.
+    /// Merges home's and the node's versions of the file. A process that reads its `own` file is shown as
+    /// running, although it is blocked on this request.
     pub fn merge(self, own: bool, home: &[u8], node: &str) -> Option<Vec<u8>> {
         let home = str::from_utf8(home).ok()?;
         match self {
@@ -64,7 +68,7 @@ impl Merged {
     }
 }
 
-/// Limits that are home's ([`afield_abi::syscalls::HOME_LIMITS`]).
+/// The resource limits taken from home ([`afield_abi::syscalls::HOME_LIMITS`]).
 const HOME_LIMITS: [&str; 3] = ["Max file size", "Max processes", "Max nice priority"];
 
 fn limits(home: &str, node: &str) -> Vec<u8> {
@@ -80,8 +84,8 @@ fn limits(home: &str, node: &str) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// A stop and the end are home's to say; whether it runs or waits is the node's. That it is stopped for us is nobody's
-/// business.
+/// Chooses the process state to report. Stopped and dead states come from home, running and sleeping from the
+/// node. Stops by the tracer are shown as running.
 fn state<'a>(home: &'a str, node: &'a str, own: bool, running: &'a str) -> &'a str {
     match (home.as_bytes().first(), node.as_bytes().first()) {
         (Some(b'T' | b't' | b'Z' | b'X'), _) => home,
@@ -92,7 +96,7 @@ fn state<'a>(home: &'a str, node: &'a str, own: bool, running: &'a str) -> &'a s
 }
 
 fn stat(home: &str, node: &str, own: bool) -> Option<Vec<u8>> {
-    // The second field, in parentheses, may hold anything.
+    // The second field, the command name in parentheses, may contain any character.
     let (name, home) = home.rsplit_once(") ")?;
     let (_, node) = node.rsplit_once(") ")?;
     let node: Vec<&str> = node.split_whitespace().collect();
@@ -154,7 +158,7 @@ mod tests {
         let fields: Vec<&str> = merged.split_whitespace().collect();
         assert_eq!(&fields[..4], ["7", "(a)", "b)", "R"]);
         let field = |number: usize| fields[number];
-        // Parent, group, session and terminal; times; start.
+        // Parent, group and terminal come from home, CPU times from the node, and the start time from home.
         assert_eq!([field(4), field(5), field(7)], ["1004", "1005", "1007"]);
         assert_eq!([field(14), field(15), field(22)], ["2014", "2015", "1022"]);
         assert_eq!(field(23), "2023");

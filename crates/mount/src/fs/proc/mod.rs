@@ -1,10 +1,11 @@
-//! Driver of what in `/proc` depends on who looks, or where the process computes.
+//! The FUSE driver for `/proc` entries that depend on the caller or on where a process runs.
 //!
-//! `/proc` is home's: other processes' entries, and what says who the machine is. A guest's entry is its deputy's, which says
-//! whose child it is, whose files' names these are, and what mounts there are; but what tells of its memory, its threads and
-//! its descriptors is the node's kernel's: these names are links into a `/proc` of the world that is mounted in the hidden
-//! directory, so that what is behind them (`fd/3`, `exe`) are the kernel's own. `stat` and `status` tell of both, and are made
-//! of both ([`merge`]). What says how much CPU and memory there is, init mounts over home's ([`NODE_FACTS`]).
+//! `/proc` comes from home, including other processes' entries and the machine's identity. A guest's
+//! directory is its deputy's, which has the right parent, file names and mounts. Entries about memory,
+//! threads and descriptors come from the node's kernel: they are symbolic links into the sandbox's own
+//! procfs, mounted in the hidden directory, so that `fd/3` and `exe` are real magic links. `stat` and
+//! `status` combine both sources ([`merge`]). Init mounts the node's CPU and memory files over home's
+//! ([`NODE_FACTS`]).
 
 mod links;
 mod merge;
@@ -25,11 +26,11 @@ use crate::sys::memory;
 pub use links::descriptor_of_link;
 pub use merge::Merged;
 
-/// Files of `/proc` that tell of the node's processors and memory.
+/// The files in `/proc` that describe the node's CPUs and memory.
 pub const NODE_FACTS: [&str; 6] = ["cpuinfo", "meminfo", "stat", "loadavg", "vmstat", "uptime"];
 
-/// Names in a process's directory that are the node's kernel's. The first two are links natively; what `cwd` says, home knows
-/// better, though it is the node's to follow.
+/// The entries of `/proc/PID` that the node's kernel serves. The first three are natively links; `cwd` is
+/// followed on the node, but `readlink` on it is answered by home.
 const NODES: [&str; 32] = [
     "exe",
     "root",
@@ -65,50 +66,51 @@ const NODES: [&str; 32] = [
     "wchan",
 ];
 
-/// How many of them say what the node's kernel says.
+/// Number of leading entries in `NODES` whose `readlink` result comes from the node's kernel.
 const LINKS: usize = 2;
 
-/// How many of them are links natively.
+/// Number of leading entries in `NODES` that are natively symbolic links.
 const NATIVE_LINKS: usize = 3;
 
-/// The link `self`.
+/// Inode ID of `/proc/self`.
 const SELF: u64 = PROC | 1 << 32;
-/// The link `thread-self`.
+/// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The first of [`NODES`], of process 0.
+/// The index, stored above the pid in an inode ID, of the first entry in [`NODES`].
 const FIRST_NAME: u64 = 3;
 
-/// Largest file that is merged, and most that is asked of home for it.
+/// Maximum size of a merged `/proc` file, and the read size requested from home.
 const MERGED_BYTES_MAX: u32 = 16 << 10;
 
-/// Most directories of guests that are known at a time. Where there are more, the oldest knowledge goes, and these
-/// processes look like their deputies.
+/// Maximum number of tracked inodes for guests' `/proc` entries. On overflow the table is cleared, and the
+/// affected guests appear as their deputies.
 const KNOWN_MAX: usize = 1 << 16;
 
-/// Most merged files that are remembered while they are open. Where there are more, some are made anew as they are read on.
+/// Maximum number of open merged files whose text is cached. On overflow, later reads regenerate the text.
 const TEXTS_MAX: usize = 4096;
 
-/// The driver.
+/// The FUSE driver for guests' `/proc` entries.
 #[derive(Debug, Default)]
 pub struct Proc {
-    /// Home's node of `/proc`, once it has been looked up.
+    /// Home's inode ID of `/proc`, once it has been looked up.
     root: AtomicU64,
-    /// Home's nodes of guests' directories, and of files in them that are merged.
+    /// Home's inodes of guests' `/proc/PID` directories and of the merged files in them.
     known: Mutex<HashMap<u64, Known>>,
-    /// What was read first of merged files, by home's handle of the open file: the rest is of the same moment.
+    /// The text of each open merged file, by home's file handle, so that later reads are consistent with the
+    /// first.
     texts: Mutex<HashMap<u64, Vec<u8>>>,
 }
 
-/// What a node of home's is.
+/// The role of a home inode in `/proc`.
 #[derive(Debug, Clone, Copy)]
 enum Known {
-    /// The directory of a guest.
+    /// The `/proc/PID` directory of the guest with this pid.
     Directory(u32),
-    /// A file in it.
+    /// A merged file in the directory of the guest with this pid.
     File(u32, Merged),
 }
 
-/// What a lookup that is passed on to home will find.
+/// The `/proc` entry that a lookup forwarded to home will resolve.
 #[derive(Debug, Clone, Copy)]
 pub struct Sought(Target);
 
@@ -118,13 +120,13 @@ enum Target {
     Known(Known),
 }
 
-/// A read of a merged file.
+/// A pending read of a `/proc` file that is merged from home's and the node's versions.
 #[derive(Debug)]
 pub struct Reading {
     file: Merged,
-    /// What the node's kernel says, if the guest is still there.
+    /// The node's version of the file, or `None` if the guest has exited.
     half: Option<String>,
-    /// The process reads its own.
+    /// The process is reading its own file.
     own: bool,
     offset: u64,
     size: u32,
@@ -133,7 +135,7 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Its part of the whole.
+    /// Returns the range of `whole` that this read requests.
     fn part<'a>(&self, whole: &'a [u8]) -> &'a [u8] {
         let start = usize::try_from(self.offset).map_or(whole.len(), |offset| offset.min(whole.len()));
         let end = start.saturating_add(self.size as usize).min(whole.len());
@@ -141,23 +143,23 @@ impl Reading {
     }
 }
 
-/// How a read goes on.
+/// How a read of a merged `/proc` file is served.
 #[derive(Debug)]
 pub enum Read {
-    /// Home has to say its half.
+    /// Home's version of the file must be fetched and merged.
     Merge(Reading),
-    /// It reads on in what is there.
+    /// The read is answered with these bytes of the cached text.
     Rest(Vec<u8>),
 }
 
-/// A link of the driver's, by its node.
+/// A symbolic link that the `/proc` driver provides, encoded in its inode ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Link {
     Own,
     OwnThread,
-    /// The entry of a thread that is not listed.
+    /// The unlisted `/proc/TID` entry of a thread.
     Thread(u32),
-    /// One of [`NODES`] of a process.
+    /// An entry of `/proc/PID`: the index into [`NODES`] and the pid.
     Name(usize, u32),
 }
 
@@ -186,7 +188,7 @@ impl Link {
 }
 
 impl Proc {
-    /// What a lookup is for, if its answer matters here.
+    /// Classifies a lookup if it is for `/proc`, a guest's directory or a merged file.
     pub fn sought(&self, shared: &Shared, request: &Request<'_>) -> Option<Sought> {
         let name = request.name().ok()?;
         let node = request.header.node;
@@ -206,7 +208,7 @@ impl Proc {
         Some(Sought(Target::Known(Known::File(pid, file))))
     }
 
-    /// Home has found it.
+    /// Records the inode that home has returned for a `/proc` lookup.
     pub fn found(&self, sought: Sought, node: u64) {
         match sought.0 {
             Target::Root => self.root.store(node, Ordering::Relaxed),
@@ -220,7 +222,7 @@ impl Proc {
         }
     }
 
-    /// Nodes of home's have been forgotten.
+    /// Stops tracking inodes that the kernel has forgotten.
     pub fn forget(&self, nodes: impl Iterator<Item = u64>) {
         let mut known = lock(&self.known);
         if !known.is_empty() {
@@ -230,7 +232,7 @@ impl Proc {
         }
     }
 
-    /// The guest whose directory a node is.
+    /// Returns the guest's pid if an inode is its `/proc/PID` directory.
     fn process_of(&self, shared: &Shared, node: u64) -> Option<u32> {
         match lock(&self.known).get(&node) {
             Some(&Known::Directory(pid)) => (shared.guests.process(pid) == Some(true)).then_some(pid),
@@ -238,12 +240,13 @@ impl Proc {
         }
     }
 
-    /// An open file has been closed.
+    /// Drops the cached text of a file handle that has been released.
     pub fn released(&self, handle: u64) {
         lock(&self.texts).remove(&handle);
     }
 
-    /// A guest's first thread and which of its merged files it is that is read, if that is what a request does.
+    /// If a request reads a guest's merged file, returns the guest's thread group leader and the kind of
+    /// file.
     pub fn half(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
         if request.opcode != Opcode::Read {
             return None;
@@ -258,7 +261,8 @@ impl Proc {
         Some((register.process(pid)?.leader, file))
     }
 
-    /// Has a read of a merged file ask home for all of it; `None` for other files. `half` is what the node's kernel says.
+    /// Serves a read of a merged file from the cached text, or rewrites it to fetch the whole file from home.
+    /// `half` is the node's version. Returns `None` for other files.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&Known::File(pid, file)) => (pid, file),
@@ -288,12 +292,12 @@ impl Proc {
         Some(Read::Merge(reading))
     }
 
-    /// True if a lookup is for a name that the driver has.
+    /// Returns whether the `/proc` driver handles a lookup.
     pub fn wants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         self.link_of(shared, request).is_some()
     }
 
-    /// The link that a name is.
+    /// Returns the driver-provided link that a lookup names, if any.
     fn link_of(&self, shared: &Shared, request: &Request<'_>) -> Option<Link> {
         let root = self.root.load(Ordering::Relaxed);
         let node = request.header.node;
@@ -323,7 +327,8 @@ impl Proc {
     }
 }
 
-/// What the guest reads of a merged file, of which home says `text`.
+/// Merges home's `text` of a `/proc` file with the node's version, caches the result, and returns the
+/// requested range.
 pub fn merged(shared: &Shared, reading: &Reading, text: &[u8]) -> Vec<u8> {
     let half = reading.half.as_deref();
     let merged = half.and_then(|half| reading.file.merge(reading.own, text, half));
@@ -399,8 +404,8 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Where the path is of a call that does not follow a link at its end; what a call reads that `is_link` natively, the driver
-/// says.
+/// Returns the path address if the thread's system call does not follow a final symbolic link. If `is_link`,
+/// `readlink` is excluded, because the driver answers it.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;
@@ -414,7 +419,7 @@ fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     }
 }
 
-/// Where the path is of a call that opens what is at its end unless that is a link.
+/// Returns the path address if the thread is opening a file with `O_NOFOLLOW`.
 fn path_opened(tid: i32) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let (path, flags) = match number as i64 {
@@ -430,7 +435,8 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
     path.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
 }
 
-/// Replies to a lookup for such a call. If the name is the path's last, the call is made in another way afterwards: natively it is no link.
+/// Replies to a lookup made by an `O_NOFOLLOW` open. If the name is the last path component, the tracer
+/// redoes the call, because the entry is not natively a link.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
@@ -444,8 +450,8 @@ fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, pa
     }));
 }
 
-/// Looks up a name in a guest's directory for a call that does not follow a link: if the name is the path's last, the call
-/// sees what home has there, which is of the right kind.
+/// Looks up a name in a guest's `/proc` directory for a call that does not follow links. If the name is the
+/// last path component, the call sees home's entry, which has the right file type.
 fn look_up_unfollowed(
     shared: &Arc<Shared>,
     (opcode, header, mut bytes): (Opcode, RequestHeader, Vec<u8>),
@@ -475,7 +481,8 @@ fn look_up_unfollowed(
     }));
 }
 
-/// A link that is followed leads where the driver wants it; one that is read by name says what it says natively.
+/// Handles `READLINK`. Path resolution gets the target in the sandbox's procfs; an explicit `readlink` gets
+/// the native target.
 fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result<Outcome, i32> {
     let (tid, own) = shared.guests.find_inner(inner).ok_or(libc::ENOENT)?;
     let hidden = format!("/{HIDDEN_DIRECTORY}/{}", super::handles::HIDDEN_PROC);
@@ -533,7 +540,7 @@ fn answer(unique: u64, target: &str) -> Outcome {
     Outcome::Reply(data_reply(unique, &[target.as_bytes()]))
 }
 
-/// What one of the links of a process says.
+/// Reads the target of a guest's `/proc/PID/{name}` link from the node's kernel.
 fn shown(shared: &Shared, pid: u32, name: &str) -> std::io::Result<Vec<u8>> {
     use std::os::unix::ffi::OsStringExt;
     let leader = {

@@ -1,4 +1,4 @@
-//! What is known of one connection.
+//! The cached state of one stream.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use afield_link::streams::{
 use super::IN;
 use crate::session::{MemoryTask, STAT_BYTES};
 
-/// Most bytes of all streams of a session that wait to be read here.
+/// Maximum number of read-ahead bytes buffered for all streams of a session.
 pub(super) const AHEAD_BYTES_MAX: usize = 256 << 20;
 
 pub(super) const BROKEN: u32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as u32;
@@ -21,44 +21,46 @@ const ENDED: u32 = (libc::POLLRDHUP | libc::POLLERR) as u32;
 
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// Held while something about it is sent home.
+    /// Held while a message about the stream is sent home, to keep the messages in order.
     pub(super) order: Mutex<()>,
     pub(super) state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Home has told of it, and has not been asked since.
+    /// The cached state is valid: home has sent an update, and no request has been sent since.
     pub(super) known: bool,
-    /// It is an output of the job's: all that is known is for how much there is room.
+    /// The stream is one of the job's outputs, for which home reports write credit but not readiness.
     pub(super) output: bool,
-    /// What `fstat` says of that, if home has told.
+    /// The `struct stat` of an output stream, or empty if home has not sent one.
     pub(super) status: Vec<u8>,
-    /// The frame id of the last that it was asked.
+    /// The frame ID of the last request about the stream.
     pub(super) last: u64,
     pub(super) ahead: Come,
-    /// In place of that: the connection itself, of which may be taken what home has said has come.
+    /// The socket itself, if home has handed it over; used instead of `ahead`. Only bytes that home has
+    /// announced may be read from it.
     pub(super) here: Option<Here>,
-    /// There is more of it at home.
+    /// Home has more data than it has sent.
     pub(super) more: bool,
-    /// And it does not come by itself.
+    /// Home will not send its remaining data without a request.
     pub(super) held: bool,
-    /// `POLL*`.
+    /// The stream's readiness (`POLL*`).
     pub(super) ready: u32,
-    /// Something was written by way of home since it told of all: not all of that may be in the connection.
+    /// Data has been written through home since the last full update, and may not have reached the socket
+    /// yet.
     pub(super) written: bool,
-    /// Writes in a row for which home was asked, so that it has nothing left to do.
+    /// Number of consecutive writes made synchronous so that home catches up.
     pub(super) settling: u32,
-    /// Cost of all that was written without an answer.
+    /// Total write credit used by asynchronous writes.
     pub(super) spent: u64,
     pub(super) limit: u64,
-    /// Reads of so many bytes, which are on their way.
+    /// Reads waiting for data that is in flight.
     pub(super) parked: Vec<Parked>,
     /// An error that home reports only once, stored for the next call.
     pub(super) failed: Option<i32>,
 }
 
-/// A read that waits for what home is about to tell, and what makes it again.
+/// A read that waits for data from home, with the task that retries it.
 pub(super) struct Parked {
     pub(super) size: usize,
     pub(super) again: MemoryTask,
@@ -70,23 +72,23 @@ impl std::fmt::Debug for Parked {
     }
 }
 
-/// A connection that home has handed over.
+/// A socket that a home on the same machine has handed over to the session.
 #[derive(Debug)]
 pub(super) struct Here {
     pub(super) connection: Arc<Connection>,
-    /// How much has come and how much was taken since home told of all.
+    /// Number of bytes that home has announced since its last full update; `taken` counts those consumed.
     pub(super) come: u64,
     pub(super) taken: u64,
 }
 
-/// What has come, in pieces.
+/// A stream's read-ahead buffer, as a queue of chunks.
 #[derive(Debug, Default)]
 pub(super) struct Come {
     pub(super) pieces: VecDeque<Vec<u8>>,
-    /// Bytes of the first piece that have been read.
+    /// Number of bytes already consumed from the first chunk.
     pub(super) start: usize,
     pub(super) length: usize,
-    /// Those of all streams.
+    /// Total number of bytes buffered for all streams of the session.
     pub(super) all: Arc<AtomicUsize>,
 }
 
@@ -103,7 +105,7 @@ impl Come {
         self.pieces = VecDeque::new();
     }
 
-    /// Whether there is room for so many more bytes.
+    /// Returns whether `bytes` more bytes fit within the per-stream and per-session limits.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.length + bytes <= WINDOW_BYTES && self.all.load(Ordering::Relaxed) + bytes <= AHEAD_BYTES_MAX
     }
@@ -116,7 +118,7 @@ impl Come {
         }
     }
 
-    /// The first bytes, of which there must be so many; with `peek` they stay.
+    /// Returns the first `count` bytes, which must be available. Consumes them unless `peek` is set.
     pub(super) fn take(&mut self, count: usize, peek: bool) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(count);
         let (mut index, mut start) = (0, self.start);
@@ -139,12 +141,13 @@ impl Come {
 }
 
 impl State {
-    /// Whether what is missing of so many bytes is on its way: home tells of so many whether they are read or not.
+    /// Returns whether a read of `size` bytes should wait for data in flight. Home pushes up to `EAGER_BYTES`
+    /// whether or not they are read.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.known && self.more && !self.held && self.there() < size && size <= EAGER_BYTES
     }
 
-    /// How much there is to be read without asking.
+    /// Returns the number of bytes that can be read without a round trip.
     pub(super) fn there(&self) -> usize {
         match &self.here {
             Some(here) => usize::try_from(here.come.saturating_sub(here.taken)).unwrap_or(usize::MAX),
@@ -152,7 +155,7 @@ impl State {
         }
     }
 
-    /// Reads that need not wait any longer.
+    /// Takes the parked reads that no longer need to wait.
     pub(super) fn unpark(&mut self) -> Vec<MemoryTask> {
         if self.parked.is_empty() {
             return Vec::new();
@@ -170,15 +173,15 @@ impl State {
         self.ahead.clear();
     }
 
-    /// All that has come is read.
+    /// Clears `POLLIN` if all received data has been read.
     pub(super) fn note_empty(&mut self) {
-        // At its end a connection can be read, and a pipe has lost its writers.
+        // At end of file a socket stays readable, whereas a pipe reports only `POLLHUP`.
         if self.there() == 0 && !self.more && self.ready & ENDED == 0 {
             self.ready &= !IN;
         }
     }
 
-    /// Home is asked something.
+    /// Records that request `id` is sent to home, which invalidates the cached state.
     pub(super) fn begin(&mut self, id: u64) {
         self.forget();
         self.last = id;
@@ -191,7 +194,7 @@ impl State {
             && self.spent.saturating_add(self.cost(bytes)) <= self.limit
     }
 
-    /// What a write takes of the room.
+    /// Returns the write credit that a write of `bytes` bytes consumes.
     pub(super) fn cost(&self, bytes: usize) -> u64 {
         match self.output {
             true => bytes as u64,
@@ -199,15 +202,15 @@ impl State {
         }
     }
 
-    /// Whether it is known what it is ready for, and what there is to read.
+    /// Returns whether the cached readiness and read-ahead data are valid.
     pub(super) fn is_told(&self) -> bool {
         self.known && !self.output
     }
 
-    /// True if somebody may have waited for that.
+    /// Applies a stream update from home. Returns true if pollers must be woken.
     pub(super) fn hear(&mut self, news: &streams::News<'_>) -> bool {
         let flags = news.head.flags.get();
-        // What was asked last is answered: by what comes right behind this.
+        // The update is current if home has seen the last request, whose reply directly follows the update.
         let current = self.last == news.head.after.get();
         if flags & UNKNOWN != 0 {
             if current {
@@ -217,7 +220,8 @@ impl State {
         }
         let whole = flags & WHOLE != 0;
         if !current || !(whole || self.known) {
-            // The state is stale, but home reports an edge only once: the answer to the request may come without news.
+            // The state is stale, but home reports an edge only once, and the reply to the request may come
+            // without an update.
             return flags & EVENT != 0;
         }
         if flags & OUTPUT != 0 {
@@ -228,14 +232,14 @@ impl State {
             self.limit = news.head.limit.get();
             return false;
         }
-        // Also what those who poll it have been told before home was asked: what has happened since is an event.
+        // This is also the readiness that pollers saw before the request, so anything new counts as an event.
         let before = self.ready;
         if whole {
             self.ahead.clear();
             self.written = flags & BEHIND != 0;
         }
         if !self.ahead.has_room(news.data.len()) {
-            // Home tells more than it may, or there is too much of all: it is asked.
+            // Home has exceeded the window, or the session's buffers are full: fall back to requests.
             self.forget();
             return true;
         }
@@ -247,7 +251,7 @@ impl State {
                 }
             }
             (None, None) => self.ahead.push(news.data),
-            // Home is asked.
+            // Home and the session disagree on whether the socket was handed over: fall back to requests.
             _ => {
                 self.forget();
                 return true;

@@ -1,4 +1,4 @@
-//! Connections of which home tells ahead, with home's words made by the tests.
+//! Tests of stream read-ahead and write credit, using synthetic updates from home.
 
 use std::sync::atomic::Ordering;
 
@@ -34,7 +34,7 @@ fn what_has_come_is_taken_from_the_connection_itself() {
     let (guest, _) = listener.accept().unwrap();
     let ready = libc::POLLIN | libc::POLLOUT;
     let come = |count: u64, flags| news(0, HERE | flags, ready, &count.to_le_bytes());
-    // Without the connection, home has to be asked.
+    // Without the socket, reads must go to home.
     assert!(hear(&mut lock(&flow.state), &come(5, WHOLE)));
     assert!(!lock(&flow.state).known);
     let copy = || std::os::fd::OwnedFd::from(guest.try_clone().unwrap());
@@ -42,7 +42,7 @@ fn what_has_come_is_taken_from_the_connection_itself() {
     assert!(hear(&mut lock(&flow.state), &come(0, WHOLE)));
     peer.write_all(b"hello").unwrap();
     guest.peek(&mut [0; 5]).unwrap();
-    // Nothing is taken of which home has not told.
+    // Only bytes that home has announced are read.
     assert_eq!(lock(&flow.state).there(), 0);
     assert!(hear(&mut lock(&flow.state), &come(4, EVENT)));
     let take = |count, how: How, wanted: &[u8], result| {
@@ -66,12 +66,12 @@ fn what_has_come_is_taken_from_the_connection_itself() {
         (state.there(), state.ready)
     };
     assert_eq!((there, left), (0, OUT));
-    // What its reader has no place for stays.
+    // Data stays in the socket if copying it to the reader fails.
     assert!(hear(&mut lock(&flow.state), &come(5, EVENT)));
     assert_eq!(take(1, how, b"o", Err(libc::EFAULT)), Read::Ask);
     assert!(!lock(&flow.state).known);
     assert_eq!(guest.peek(&mut [0; 5]).unwrap(), 1);
-    // The end counts as a byte.
+    // End of file counts as one byte.
     drop(peer);
     hear(&mut lock(&flow.state), &come(2, WHOLE));
     assert_eq!(take(2, all, b"", Ok(())), Read::Ask);
@@ -81,7 +81,7 @@ fn what_has_come_is_taken_from_the_connection_itself() {
     assert!(lock(&flow.state).known);
     assert_eq!(take(1, how, b"", Ok(())), Read::Ask);
     assert!(!lock(&flow.state).known);
-    // One way or the other.
+    // Inline data is rejected while the session holds the socket.
     assert!(hear(&mut lock(&flow.state), &news(0, WHOLE, ready, b"o")));
     assert!(!lock(&flow.state).known);
 }
@@ -100,7 +100,7 @@ fn what_is_asked_makes_void_what_is_known() {
     let flow = streams.flow(1).unwrap();
     let ask = |id| lock(&flow.state).begin(id);
     ask(5);
-    // On its way while home was asked.
+    // These updates crossed the request in flight.
     assert!(!hear(&mut lock(&flow.state), &news(4, WHOLE, libc::POLLOUT, b"")));
     assert!(!hear(&mut lock(&flow.state), &news(4, WHOLE, libc::POLLOUT, b"")));
     assert!(!hear(&mut lock(&flow.state), &news(5, 0, libc::POLLOUT, b"")));
@@ -116,7 +116,7 @@ fn what_is_asked_makes_void_what_is_known() {
     assert_eq!(lock(&flow.state).ahead.length, 0);
     ask(7);
     assert!(!hear(&mut lock(&flow.state), &news(6, WHOLE, libc::POLLOUT, b"")));
-    // Who polls it has been told of that, but not of what has happened since.
+    // Pollers already know this readiness, so only a new event wakes them.
     assert!(!hear(&mut lock(&flow.state), &news(7, WHOLE, libc::POLLOUT, b"")));
     assert!(hear(&mut lock(&flow.state), &news(7, EVENT, libc::POLLOUT, b"")));
 }
@@ -141,7 +141,7 @@ fn room_is_not_spent_twice() {
         state.spent += state.cost(1000);
     }
     assert!(!state.has_room(10_000));
-    // Home tells up to where, not how much more.
+    // The credit limit is absolute, not incremental.
     hear(&mut state, &news(0, 0, libc::POLLOUT, b""));
     assert!(!state.has_room(10_000));
     hear(&mut state, &news(0, 0, libc::POLLOUT | libc::POLLRDHUP, b""));
