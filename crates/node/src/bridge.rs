@@ -1,17 +1,18 @@
-//! The way from a login by ssh to a node daemon of that account's own, which is started when there is none.
+//! Connects an ssh login to the account's node daemon, starting the daemon if necessary.
 //!
-//! A session has to outlive the connection by which ssh leads to it, so it is not the remote command's: that only carries bytes
-//! between its standard streams and a daemon, which listens on the loopback interface and ends when nobody has needed it
-//! for a while. The login is what admits a home: its key is entered among those that this daemon admits, and it is told the node's.
+//! A session must outlive the ssh connection, so it cannot run in the remote command. That command only
+//! relays bytes between its standard streams and a daemon, which listens on loopback and exits when idle. The
+//! login authorizes the home: its key is added to the daemon's `authorized_homes`, and it receives the node's
+//! key.
 //!
-//! One directory, of the account's cache, belongs to one version of the program on one machine:
+//! Each combination of program version and machine has one directory in the account's cache:
 //!
-//! | file | what |
+//! | file | purpose |
 //! |---|---|
-//! | `lock` | held while a home's way is made, and when the daemon ends |
-//! | `daemon` | locked while there is a daemon; its port and pid |
-//! | `authorized_homes` | who has logged in |
-//! | `log` | the daemon's |
+//! | `lock` | held while a bridge connects, and while the daemon exits |
+//! | `daemon` | locked while the daemon runs; contains its port and pid |
+//! | `authorized_homes` | keys of the homes that have logged in |
+//! | `log` | the daemon's log |
 
 use std::cell::Cell;
 use std::fs::{File, OpenOptions};
@@ -37,49 +38,49 @@ use crate::sys::process::{exit_now, place};
 use crate::sys::{clone, signals};
 use crate::{admission, journal, login_scope, logind, shutdown};
 
-/// How long a daemon that nobody needs stays.
+/// How long an idle daemon keeps running.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes carried at once.
+/// Size of the relay buffer.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Why a login does not lead to a node.
+/// An error while connecting an ssh login to the node daemon.
 #[derive(Debug, Error)]
 pub enum BridgeError {
-    /// A file of the directory, or the directory itself.
+    /// The bridge directory or a file in it could not be accessed.
     #[error("{}: {source}", path.display())]
     File {
-        /// Which.
+        /// The path that could not be accessed.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The directory could be somebody else's.
+    /// The bridge directory is not private to this user.
     #[error("{} is not a directory that only its owner may use: remove it", .0.display())]
     Unsafe(PathBuf),
-    /// The keys that are admitted.
+    /// The `authorized_homes` file could not be updated.
     #[error(transparent)]
     Keys(#[from] FileError),
-    /// The record of its sessions.
+    /// The session journal could not be opened or recovered.
     #[error(transparent)]
     Journal(#[from] journal::JournalError),
-    /// Something else that is needed.
+    /// Another I/O operation failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It ended before it listened.
+    /// The daemon exited before listening. Holds the path of its log.
     #[error("the node's daemon did not start; {} may say why", .0.display())]
     NotStarted(PathBuf),
-    /// The same, and it could still say why.
+    /// The daemon failed to start and reported this reason.
     #[error("the node's daemon did not start: {0}")]
     Daemon(String),
 }
 
-/// One end of the way.
+/// The node's end of an ssh login, which finds or starts the daemon.
 #[derive(Debug)]
 pub struct Bridge {
     directory: PathBuf,
@@ -87,7 +88,8 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// A bridge whose files are in `directory`, which is made if need be, to a daemon that does this about keeping contents.
+    /// Creates a bridge with its state in `directory`, which is created if missing. `keeping` is the daemon's
+    /// content cache policy.
     pub fn at(directory: PathBuf, keeping: Policy) -> Result<Self, BridgeError> {
         let at = |source| BridgeError::File {
             path: directory.clone(),
@@ -123,7 +125,8 @@ impl Bridge {
             .map_err(|source| BridgeError::File { path, source })
     }
 
-    /// The way to this account's daemon, which admits `home` from now on. The process must have one thread.
+    /// Admits `home` and connects to this account's daemon, starting it if necessary. The process must be
+    /// single-threaded.
     pub fn reach(
         &self,
         identity: &Identity,
@@ -163,7 +166,7 @@ impl Bridge {
         Ok(Way { stream, daemon })
     }
 
-    /// Starts the daemon, and waits until it listens. `state` is locked, and stays so with the daemon.
+    /// Starts the daemon and waits until it listens. The daemon inherits the lock on `state`.
     fn start(
         &self,
         state: File,
@@ -178,14 +181,14 @@ impl Bridge {
             .map_err(|errno| io("pipe")(errno.into()))?;
         if clone::fork_with(0, libc::SIGCHLD, None).map_err(io("fork"))? == 0 {
             drop(ready);
-            // What this one opened of the lock is the waiting process's, too.
+            // Close the inherited lock descriptor, which shares the parent's lock.
             let number = std::os::fd::AsRawFd::as_raw_fd(lock) as u32;
             let _ = crate::sys::process::close_range(number, number);
             let told = Cell::new(Some(told));
             let served = self.serve(state, identity, name, grace, &told);
             if let Err(error) = &served {
                 warn!("{error}");
-                // There may be no room for a log.
+                // Report through the pipe too, since the log may be on a full disk.
                 if let Some(told) = told.take() {
                     let _ = rustix::io::write(told, error.to_string().as_bytes());
                 }
@@ -203,7 +206,7 @@ impl Bridge {
         }
     }
 
-    /// The daemon, until nobody needs it.
+    /// Runs the daemon until it is idle.
     fn serve(
         &self,
         mut state: File,
@@ -245,7 +248,7 @@ impl Bridge {
             keeping: self.keeping.clone(),
         };
         daemon::listen(listener, &options, |address| {
-            // If that fails, whoever waits finds no port.
+            // If this fails, the waiting bridge finds no port.
             let _ = writeln!(state, "{} {}", address.port(), std::process::id());
             if let Some(ready) = ready.take() {
                 let _ = rustix::io::write(ready, b"1");
@@ -255,22 +258,22 @@ impl Bridge {
     }
 }
 
-/// A way to a daemon.
+/// A connection to the node daemon.
 #[derive(Debug)]
 pub struct Way {
     stream: TcpStream,
-    /// Its pid.
+    /// Pid of the daemon.
     daemon: i32,
 }
 
-/// Carries bytes between the standard streams and a daemon until either is at its end.
+/// Relays bytes between the standard streams and the daemon until either side closes.
 ///
-/// `SIGTERM`, `SIGUSR1` and an announced shutdown drain the daemon, since a batch system may signal only the process that it started.
-/// The bridge itself keeps running: homes need it to move their guests.
+/// `SIGTERM`, `SIGUSR1` and an announced shutdown drain the daemon, since a batch system may signal only the
+/// process that it started. The bridge itself keeps running: homes need it to move their guests.
 pub fn carry(way: &Way) -> io::Result<()> {
     let Way { stream, daemon } = way;
     let daemon = *daemon;
-    // If the daemon has ended, the bridge is about to.
+    // Ignore failure: if the daemon has exited, the bridge is about to exit too.
     let drain = move || drop(signals::kill(daemon, libc::SIGUSR1));
     let notices = signals::block_and_watch(&[libc::SIGTERM, libc::SIGUSR1])?;
     start("notices", move || {
@@ -293,14 +296,14 @@ pub fn carry(way: &Way) -> io::Result<()> {
     let to_daemon = stream.try_clone()?;
     start("input", move || {
         pass(input.as_fd(), to_daemon.as_fd());
-        // However it ends, nothing more comes.
+        // No more input follows, whether after EOF or an error.
         let _ = to_daemon.shutdown(Shutdown::Both);
     })?;
     pass(stream.as_fd(), output.as_fd());
     Ok(())
 }
 
-/// Until the end of one of them.
+/// Copies from `from` to `to` until EOF or an error.
 fn pass(from: impl AsFd, to: impl AsFd) {
     let mut piece = vec![0; PIECE_BYTES];
     while let Ok(count @ 1..) = rustix::io::retry_on_intr(|| rustix::io::read(&from, &mut piece)) {
@@ -314,8 +317,8 @@ fn pass(from: impl AsFd, to: impl AsFd) {
     }
 }
 
-/// Removes the copies of other versions beside the program at `program`, with what belongs to them, unless a daemon of theirs runs on this
-/// or another machine that has the same directory.
+/// Removes other versions installed next to `program`, with their bridge directories, unless one of their
+/// daemons runs on any machine that shares the directory.
 pub fn remove_other_versions(program: &Path) {
     let (Some(folder), Some(own)) = (
         program.parent(),
@@ -339,7 +342,7 @@ pub fn remove_other_versions(program: &Path) {
             .filter(|name| name.starts_with(&prefix))
             .map(|name| folder.join(name))
             .collect();
-        // Nobody can start a daemon there while these are held.
+        // Holding these locks prevents a daemon of that version from starting.
         let locks: Option<Vec<File>> = bridges.iter().map(|bridge| lock_unused(bridge)).collect();
         if locks.is_some() {
             let _ = std::fs::remove_file(folder.join(other));
@@ -350,13 +353,13 @@ pub fn remove_other_versions(program: &Path) {
     }
 }
 
-/// Whether a file is a copy of this program: `node-` and its SHA-256.
+/// Returns whether `name` is that of an installed copy of afield: `node-` followed by its SHA-256.
 fn is_copy(name: &str) -> bool {
     name.strip_prefix("node-")
         .is_some_and(|hash| hash.len() == 64 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// The lock of a bridge's directory, if it has no daemon and nobody is about to start one.
+/// Locks a bridge directory. Returns `None` if its daemon is running or being started.
 fn lock_unused(bridge: &Path) -> Option<File> {
     let free = |name: &str| {
         let file = File::open(bridge.join(name)).ok()?;
@@ -367,7 +370,7 @@ fn lock_unused(bridge: &Path) -> Option<File> {
     free("daemon").map(|_| lock)
 }
 
-/// Where the program at `program` keeps what belongs to its bridge on this machine.
+/// Returns the bridge directory for `program` on `machine`.
 pub fn directory_of(program: &Path, machine: &str) -> PathBuf {
     let mut name = program.file_name().unwrap_or_default().to_owned();
     let machine: String = machine

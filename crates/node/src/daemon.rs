@@ -1,13 +1,15 @@
-//! The node daemon: accepts homes over TCP, one session process each.
+//! The node daemon: accepts homes over TCP and forks one session process for each.
 //!
-//! A connection begins with a few bytes in clear, which say whether it is for a new session or for one that there is; the
-//! session's process gets it then. The process of a session is made before it is known who has connected, so that strangers keep nobody but themselves
-//! waiting. It does the handshake, looks whether the home's key is admitted, and tells the daemon; the daemon looks at the
-//! file of admitted homes every second from then on, and ends sessions of those that stand there no more.
+//! A connection starts with a short cleartext preamble that selects a new or existing session, and is then
+//! handed to that session's process. The process is forked before authentication, so that a slow peer delays
+//! only itself. It performs the handshake, checks that the home's key is admitted, and reports the key to the
+//! daemon. From then on the daemon checks `authorized_homes` every second and ends the sessions of revoked
+//! keys.
 //!
-//! `SIGUSR1`, and the first `SIGINT`, have it *drain*: it takes no new programs, homes move theirs to other nodes, and it ends when those that cannot be moved have ended.
-//! The first `SIGTERM`, which a machine gets that is about to be taken away, waits only until homes have moved what they can. The second one, and the second `SIGINT`, end
-//! all at once. Homes are told.
+//! `SIGUSR1` or a first `SIGINT` *drains* the node: it accepts no new programs, homes move their guests away,
+//! and it exits when the unmovable guests have finished. A first `SIGTERM`, as sent to a machine about to be
+//! reclaimed, waits only until homes have moved what they can. A second `SIGTERM` or `SIGINT` ends all
+//! sessions immediately. Homes are notified.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -35,62 +37,64 @@ use crate::sys::process::{self, exit_now};
 use crate::sys::sockets::{Received, receive_with, send_with};
 use crate::sys::{clone, namespaces, signals, wall};
 
-/// Longest time that a home may take to prove who it is.
+/// Timeout for a home to authenticate.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Longest time that a connection may take to say what it is for.
+/// Timeout for a new connection to send its preamble.
 const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Connections at a time that have not proved who they are: of all addresses, and of one.
+/// Maximum number of unauthenticated connections, in total and per address.
 const STRANGERS_MAX: usize = 64;
 const STRANGERS_PER_ADDRESS_MAX: usize = 16;
 
-/// How often the daemon looks whether homes with sessions are still admitted.
+/// How often the daemon checks that connected homes are still admitted.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often it looks whether there are guests, when it is to end after the last.
+/// How often a draining daemon checks for remaining guests.
 const DRAIN_PERIOD_NS: i64 = 100_000_000;
 
-/// How long homes may take to move their guests away when the node has to end. Batch systems kill what has not ended after half a minute.
+/// Time that homes get to evacuate their guests after `SIGTERM`. Batch systems send `SIGKILL` after 30
+/// seconds.
 const VACATE_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// How long a session may take to say that it ends.
+/// Time that an ending session gets to notify its home before it is killed.
 const FAREWELL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a refused home may take to hear why.
+/// Time that a refused home gets to read the reason.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// What a node is and whom it serves.
+/// Configuration of a node daemon.
 #[derive(Debug)]
 pub struct Options {
-    /// Its name, for homes to show.
+    /// The node name that homes display.
     pub name: String,
-    /// Its key.
+    /// The node's key pair.
     pub identity: Identity,
-    /// The file with the homes that it admits.
+    /// Path of the file that lists the admitted homes.
     pub authorized_homes: PathBuf,
-    /// The longest that a session waits for a lost connection.
+    /// Maximum time that a session waits for its home to reconnect.
     pub grace: Duration,
-    /// When it ends by itself; `None`: never.
+    /// Conditions for exiting when idle. `None` means never.
     pub idle: Option<Idle>,
-    /// What is kept of homes' files.
+    /// Policy for caching homes' file contents on disk.
     pub keeping: Policy,
-    /// The directory of the hub by which homes share locks, mail and names, if they may.
+    /// Directory of the hub through which homes share locks, mailboxes and names. `None` disables sharing.
     pub shared: Option<PathBuf>,
 }
 
-/// When a daemon that nobody needs ends.
+/// Conditions under which an idle daemon exits.
 #[derive(Debug)]
 pub struct Idle {
-    /// After so long without a connection or session.
+    /// Time without any connection or session before the daemon exits.
     pub time_max: Duration,
-    /// Not while somebody holds the lock on this file, who is about to connect.
+    /// A file that a client locks while it connects. The daemon does not exit while it is locked.
     pub lock: PathBuf,
 }
 
-/// Serves those that come to `listener` until it is killed, or nobody has needed it for long. `ready` is called with its address.
+/// Serves connections on `listener` until the daemon is stopped or idle for too long. Calls `ready` with the
+/// listening address.
 ///
-/// The process must have one thread. Sessions end when it does.
+/// The process must be single-threaded. Sessions end when it exits.
 pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(SocketAddr)) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let mut daemon = Daemon {
@@ -125,7 +129,7 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
                 }
             }
             Err(error) => {
-                // Out of descriptors, say: others have to end first.
+                // For example, out of descriptors. Wait for other connections to close.
                 warn!("accept: {error}");
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -133,20 +137,20 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
     }
 }
 
-/// A connection that has not said yet what it is for.
+/// A connection whose preamble has not fully arrived.
 struct Arriving {
     socket: TcpStream,
     peer: SocketAddr,
-    /// What it has said.
+    /// The preamble bytes received so far.
     said: Vec<u8>,
     until: Instant,
 }
 
 impl Arriving {
-    /// What it is for, once that has come. An error if it is to be given up.
+    /// Reads without blocking and returns the preamble once it is complete. On error, drop the connection.
     fn hear(&mut self) -> Result<Option<Preamble>, PreambleError> {
         let mut bytes = [0; PREAMBLE_BYTES];
-        // What follows is not the daemon's.
+        // Do not read past the preamble: the rest belongs to the session.
         let room = &mut bytes[self.said.len()..];
         match self.socket.read(room) {
             Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
@@ -161,32 +165,32 @@ impl Arriving {
     }
 }
 
-/// A session's process, as the daemon knows it.
+/// The daemon's record of a session process.
 struct Child {
     session: SessionId,
-    /// To give it further connections.
+    /// Socket for passing reconnections to the session.
     arrivals: UnixStream,
     pid: u32,
     peer: IpAddr,
-    /// Its line in the ledger.
+    /// Index of the session's slot in the quota table.
     place: usize,
-    /// To tell it why it ends. It tells whose it is.
+    /// Control socket. The session sends its home's key; the daemon sends drain and end requests.
     control: UnixStream,
-    /// Whose it is, once that is known.
+    /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
-    /// When it was told to end.
+    /// When the session was asked to end.
     told: Option<Instant>,
 }
 
 impl Child {
-    /// Has the session's home move its guests away.
+    /// Asks the session's home to move its guests away.
     fn vacate(&mut self) {
         if self.told.is_none() {
             let _ = self.control.write_all(&[session::VACATE]);
         }
     }
 
-    /// Has the session tell its home why it ends, and end.
+    /// Asks the session to send `why` to its home and end.
     fn end(&mut self, why: &str, now: Instant) {
         let _ = self.control.write_all(why.as_bytes());
         let _ = self.control.shutdown(std::net::Shutdown::Write);
@@ -196,28 +200,29 @@ impl Child {
 
 struct Daemon<'a> {
     options: &'a Options,
-    /// Readable when a child has ended, or its owner wants it to end.
+    /// Signalfd for child exits and shutdown requests.
     signals: std::os::fd::OwnedFd,
     ledger: Ledger,
     sessions: Vec<Child>,
     arriving: Vec<Arriving>,
-    /// The file of admitted homes, as it was last: when it was changed, its size and inode. `None`: not known.
+    /// Change time, size and inode of `authorized_homes` when last read. `None` forces a reload.
     admitted: Option<(SystemTime, u64, u64)>,
     looked: Instant,
-    /// The file was not there when the daemon looked last. An editor may be about to put it there anew.
+    /// Whether `authorized_homes` was missing at the last check. One miss is tolerated, since an editor may
+    /// be replacing it.
     missed: bool,
-    /// When somebody was there last.
+    /// When the daemon last had a connection or session.
     needed: Instant,
-    /// Its owner has pressed Ctrl-C.
+    /// Whether `SIGINT` has been received.
     interrupted: bool,
-    /// Its machine is about to go: it ends then, whoever is there.
+    /// Deadline set by `SIGTERM`, at which the daemon exits even if guests remain.
     until: Option<Instant>,
-    /// It ends as soon as homes have been told.
+    /// Whether the daemon exits as soon as homes have been notified.
     stopping: bool,
 }
 
 impl Daemon<'_> {
-    /// Waits for a connection, the end of a session, or the time to look.
+    /// Waits for a connection, a session exit or the next periodic check.
     fn wait(&self, listener: &TcpListener) -> io::Result<()> {
         let mut polls = vec![
             PollFd::new(listener, PollFlags::IN),
@@ -233,7 +238,7 @@ impl Daemon<'_> {
         let has_homes = self.sessions.iter().any(|child| child.key.is_some())
             || !self.arriving.is_empty()
             || self.options.idle.is_some();
-        // Nobody tells the daemon of the last guest's end.
+        // The daemon is not notified when the last guest exits, so it polls.
         let is_draining = self.ledger.is_draining();
         let limit = Timespec {
             tv_sec: if is_draining {
@@ -248,7 +253,8 @@ impl Daemon<'_> {
         Ok(())
     }
 
-    /// Takes signals, and ends sessions when the node is to be drained and has no guests any more. True: the daemon ends.
+    /// Handles signals, and ends the sessions once a draining node has no guests. Returns true if the daemon
+    /// should exit.
     fn heed_signals(&mut self) -> bool {
         for signal in signals::taken(&self.signals) {
             let again = match signal {
@@ -275,7 +281,7 @@ impl Daemon<'_> {
                 let text = format!(
                     "accepting no new programs; exiting when {count} guests have ended or moved to other nodes{more}\n"
                 );
-                // Its owner may have closed the terminal.
+                // The terminal may have been closed.
                 let _ = io::stdout().write_all(text.as_bytes());
             }
         }
@@ -294,7 +300,7 @@ impl Daemon<'_> {
         self.sessions.is_empty()
     }
 
-    /// Whether nobody has needed it for long, and nobody is about to.
+    /// Returns whether the idle timeout has expired and no client is about to connect.
     fn is_done(&mut self, listener: &TcpListener) -> bool {
         let Some(idle) = &self.options.idle else {
             return false;
@@ -306,13 +312,13 @@ impl Daemon<'_> {
             return false;
         }
         let Ok(lock) = std::fs::File::open(&idle.lock) else {
-            // Somebody has cleaned up: nobody finds the way here any more.
+            // The directory was removed, so clients can no longer find this daemon.
             return true;
         };
         if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return false;
         }
-        // Whoever had it before may have connected.
+        // The previous holder of the lock may have connected.
         let mut waiting = [PollFd::new(listener, PollFlags::IN)];
         let now = Timespec {
             tv_sec: 0,
@@ -320,13 +326,13 @@ impl Daemon<'_> {
         };
         let done = rustix::event::poll(&mut waiting, Some(&now)) == Ok(0);
         if done {
-            // Held until the process has ended, and its own lock with it.
+            // Hold this lock until exit, which also releases the lock on the `daemon` file.
             std::mem::forget(lock);
         }
         done
     }
 
-    /// Lets go of sessions that have ended.
+    /// Reaps exited session processes and frees their quota slots.
     fn bury(&mut self) {
         while let Some(pid) = process::reap_one() {
             if let Some(index) = self.sessions.iter().position(|child| child.pid == pid) {
@@ -335,20 +341,20 @@ impl Daemon<'_> {
         }
     }
 
-    /// Learns whose sessions are.
+    /// Reads the home keys that newly authenticated sessions report.
     fn hear(&mut self) {
         for child in self.sessions.iter_mut().filter(|child| child.key.is_none()) {
             let mut key = [0; 32];
-            // Written at once, or not yet.
+            // The key is written atomically, so a partial read cannot happen.
             if child.control.read_exact(&mut key).is_ok() {
                 child.key = Some(Fingerprint::from_bytes(key));
-                // The file may have changed since that session has read it.
+                // `authorized_homes` may have changed since the session read it.
                 self.admitted = None;
             }
         }
     }
 
-    /// Ends sessions whose homes are admitted no more.
+    /// Ends the sessions of homes that are no longer admitted.
     fn look(&mut self) {
         let now = Instant::now();
         for child in &self.sessions {
@@ -371,7 +377,7 @@ impl Daemon<'_> {
         let homes = match AuthorizedHomes::load(&self.options.authorized_homes) {
             Ok(homes) => homes,
             Err(error) => {
-                // Nobody is admitted by a file that anybody may have written.
+                // Fail closed: other users may have modified the file.
                 warn!("{error}");
                 AuthorizedHomes::none(&self.options.authorized_homes)
             }
@@ -387,7 +393,7 @@ impl Daemon<'_> {
         }
     }
 
-    /// Takes a connection in, to hear what it is for.
+    /// Queues a new connection until its preamble arrives.
     fn receive(&mut self, socket: TcpStream, peer: SocketAddr) {
         let strangers = self.sessions.iter().filter(|child| child.key.is_none());
         let all: Vec<IpAddr> = strangers
@@ -410,7 +416,7 @@ impl Daemon<'_> {
         });
     }
 
-    /// Hands over connections that have said what they are for.
+    /// Dispatches connections whose preamble is complete.
     fn listen_to_arriving(&mut self, listener: &TcpListener) {
         let now = Instant::now();
         let mut index = 0;
@@ -426,7 +432,7 @@ impl Daemon<'_> {
                 Ok(Some(preamble)) => {
                     let Arriving { mut socket, peer, .. } = self.arriving.swap_remove(index);
                     if let Some(refusal) = self.refusal(&preamble) {
-                        // It fits into the socket's empty buffer.
+                        // The reply fits in the socket's empty send buffer.
                         let _ = refusal.write(&mut socket);
                     } else if let Err(error) = socket.set_nonblocking(false) {
                         warn!("connection of {peer}: {error}");
@@ -461,18 +467,18 @@ impl Daemon<'_> {
         (!preamble.session.is_none() && !known).then_some(Answer::Unknown)
     }
 
-    /// Gives a session's process another connection.
+    /// Passes a reconnection to its session process.
     fn pass_on(&self, session: SessionId, socket: &TcpStream) {
         let child = self.sessions.iter().find(|child| child.session == session);
         if let Some(child) = child
             && let Err(error) = send_with(&child.arrivals, &[0], socket.as_fd())
         {
-            // It takes none, or has had too many; whoever it is will try again.
+            // The session is not accepting, or its queue is full. The peer will retry.
             debug!("another connection for process {}: {error}", child.pid);
         }
     }
 
-    /// Makes a process for a connection.
+    /// Forks a session process for a connection.
     fn begin(&mut self, listener: &TcpListener, socket: TcpStream, peer: SocketAddr, wants_hub: bool) {
         let is_free = |place: &usize| self.sessions.iter().all(|child| child.place != *place);
         let Some(place) = (0..SESSIONS_MAX).find(is_free) else {
@@ -495,10 +501,10 @@ impl Daemon<'_> {
         match clone::fork_with(0, libc::SIGCHLD, None) {
             Ok(0) => {
                 close_on_fork(listener);
-                // What keys the daemon's terminal has is nothing for guests.
+                // Keep signals from the daemon's terminal away from guests.
                 let _ = rustix::process::setsid();
                 drop((ours, our_arrivals));
-                // What the daemon has of other sessions is not for this one.
+                // Close the inherited descriptors of other sessions.
                 self.sessions.clear();
                 self.arriving.clear();
                 let begun = Begun {
@@ -535,7 +541,7 @@ impl Daemon<'_> {
     }
 }
 
-/// In a session's process: the daemon alone listens.
+/// Closes the inherited listening socket in a session process.
 fn close_on_fork(listener: &TcpListener) {
     use std::os::fd::AsRawFd;
     let number = listener.as_raw_fd() as u32;
@@ -543,38 +549,39 @@ fn close_on_fork(listener: &TcpListener) {
     let _ = process::close_range(number, number);
 }
 
-/// What tells one version of a file from another.
+/// Returns a file's change time, size and inode number, for change detection.
 fn state_of(path: &Path) -> Option<(SystemTime, u64, u64)> {
     use std::os::unix::fs::MetadataExt;
     let found = std::fs::metadata(path).ok()?;
-    // A change of permissions is one, too.
+    // Use ctime, so that permission changes count too.
     let changed = Duration::new(found.ctime().max(0) as u64, found.ctime_nsec() as u32);
     Some((SystemTime::UNIX_EPOCH + changed, found.size(), found.ino()))
 }
 
-/// What a session's process is given.
+/// The resources handed to a new session process.
 struct Begun {
     session: SessionId,
     place: usize,
     socket: TcpStream,
-    /// To the daemon and back.
+    /// Control socket to the daemon.
     control: UnixStream,
-    /// Brings further connections for this session.
+    /// Socket on which the daemon passes reconnections.
     arrivals: UnixStream,
-    /// It is for the shared hub, and no session.
+    /// Whether the connection is for the shared hub instead of a session.
     wants_hub: bool,
 }
 
-/// The address under which a home reaches this machine. By ssh the connection itself begins here, and the login that has started this daemon tells.
+/// Returns the address at which the home reaches this machine. Through ssh the connection is on loopback, so
+/// `SSH_CONNECTION` is used instead.
 fn own_address(socket: &TcpStream) -> Option<IpAddr> {
     let address = socket.local_addr().ok()?.ip();
-    // Client, port, server, port.
+    // Client address, client port, server address, server port.
     let login = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let server = login.split(' ').nth(2).and_then(|server| server.parse().ok());
     server.filter(|_| address.is_loopback()).or(Some(address))
 }
 
-/// Serves whoever is at the other end of the socket, if it is admitted.
+/// Authenticates the peer and serves it if it is admitted.
 fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionError> {
     let Begun {
         session,
@@ -592,7 +599,7 @@ fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionE
     let stream = Arc::new(SecureStream::new(secured)?);
     let admitted = AuthorizedHomes::load(&options.authorized_homes)
         .map_err(|error| {
-            // What it is about is nothing for strangers.
+            // Do not reveal the details to a peer that is not admitted.
             warn!("{error}");
             "it cannot read its list of admitted homes; see its log".to_owned()
         })
@@ -644,7 +651,7 @@ fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionE
     session::serve(reader, writer, &options.name, terms)
 }
 
-/// Takes connections that the daemon passes on, as long as there is a daemon. Only the home that has the session may go on with it.
+/// Accepts reconnections from the daemon until it exits. Only the session's own home may resume the session.
 fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identity, key: Fingerprint) {
     while let Ok(Received {
         count: 1, descriptor, ..
@@ -666,7 +673,7 @@ fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identit
     }
 }
 
-/// Keeps this process, and what it will start, to as many CPUs as the home may have.
+/// Restricts this process and its future children to the number of CPUs that the home may use.
 fn lend_cpus(limits: &Limits, ledger: Ledger) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
     let Some(count) = limits.cpus else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! Delivers what comes from home, in the link's order, and not before the kernel has been told of the changes ahead of it
-//! ([`barrier`](crate::fs::coherent::barrier)).
+//! Delivers frames from home in link order, each only after the kernel has applied the invalidations that
+//! precede it ([`barrier`](crate::fs::coherent::barrier)).
 
 use std::io;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::session::{SessionError, start};
 use crate::sys;
 use crate::trace::Order;
 
-/// Threads that read the link in turn.
+/// Number of threads that take turns reading the link.
 const READERS: usize = 3;
 
-/// Reads the link until its end. The calling thread only waits for that: it must be free to end the session while others wait for
-/// guest memory.
+/// Reads the link until it closes. The calling thread only waits, so that it can end the session even while
+/// readers are blocked on guest memory.
 pub fn read(
     reader: Reader,
     endpoint: &Arc<Endpoint<Writer>>,
@@ -53,7 +53,8 @@ pub fn read(
                         return Next::Stop;
                     }
                 };
-                // Somebody must be left to read: the memory may be a file's, which comes by the link.
+                // One reader must stay free: guest memory may fault in a file page, which arrives over the
+                // link.
                 let others = |free: usize| (free > 1).then(|| free - 1);
                 match free.fetch_update(Ordering::SeqCst, Ordering::SeqCst, others) {
                     Ok(_) => Next::Leave(task),
@@ -86,7 +87,8 @@ pub fn read(
     }
 }
 
-/// Starts who tells the kernel of changes. He says when the gate is to be opened.
+/// Starts the thread that sends invalidations to the kernel. The returned channel signals when delivery can
+/// resume.
 fn start_notifier(shared: &Arc<Shared>, notices: Notices) -> Result<Receiver<()>, SessionError> {
     let (open, opens) = channel();
     let (apart, is_apart) = channel();
@@ -98,7 +100,7 @@ fn start_notifier(shared: &Arc<Shared>, notices: Notices) -> Result<Receiver<()>
             telling.files.keep_true(own, &open);
         }
     })?;
-    // This process's are closed after that.
+    // The shared table's copies of the descriptors may be closed only after this.
     match is_apart.recv() {
         Ok(None) => Ok(opens),
         Ok(Some(errno)) => Err(io::Error::from_raw_os_error(errno).into()),
@@ -106,7 +108,8 @@ fn start_notifier(shared: &Arc<Shared>, notices: Notices) -> Result<Receiver<()>
     }
 }
 
-/// In the reader's turn: whatever comes is handed on without waiting for anything. What touches guest memory is left.
+/// Dispatches a frame without blocking, while the reader has exclusive use of the link. Work that accesses
+/// guest memory is returned to the caller.
 fn take(
     server: &Server,
     endpoint: &Arc<Endpoint<Writer>>,
@@ -129,7 +132,7 @@ fn take(
         let outdated = files.handles.mapped.outdated(of_object.or_else(read));
         tell_kernel(&server.doors.mount, &mut gate, forget_contents(outdated), true);
     }
-    // The kernel may wait for its pages to hear what it is to be told.
+    // Page reads bypass the barrier: the kernel may need them to finish before it can apply an invalidation.
     if !gate.is_closed() || of_object.is_some() {
         return deliver(server, endpoint, &mut gate, frame);
     }
@@ -142,7 +145,7 @@ fn take(
     Ok(None)
 }
 
-/// The kernel has been told: what has waited for that is delivered, until it has to be told more.
+/// Delivers the frames that were queued behind an invalidation, up to the next invalidation.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
     let doors = &server.doors;
     let barrier = &doors.mount.files.coherent.barrier;
@@ -150,7 +153,7 @@ fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), Se
     loop {
         let more = gate.take_more();
         if !more.is_empty() {
-            // This thread is the one that tells it.
+            // This thread resumes delivery once these are applied.
             let _ = barrier.apply(more, false);
             return Ok(());
         }
@@ -187,7 +190,7 @@ fn deliver(
             let notices = shared
                 .files
                 .home_replied(shared, unique, frame.payload, passing)?;
-            // Who gets the reply holds what the kernel waits for.
+            // The thread that receives this reply holds a lock that the invalidation needs.
             tell_kernel(shared, gate, notices, false);
         }
         Kind::Invalidate => {

@@ -1,7 +1,7 @@
-//! Finding this machine's node daemons, to have them end when their guests have.
+//! Finds this machine's node daemons and drains them.
 //!
-//! Each daemon has a file `node-PID` in its runtime directory, and a lock on it for as long as it or a session of its lives. So a file without a lock
-//! is nobody's, and the process of one with a lock is the daemon.
+//! Each daemon creates `node-PID` in its runtime directory and keeps it locked while the daemon or any of its
+//! sessions is alive. An unlocked file is stale; a locked one names a daemon.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,10 +12,10 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Names of the files begin so.
+/// Prefix of the daemons' pid file names.
 const PREFIX: &str = "node-";
 
-/// A daemon's file, as long as it serves.
+/// A daemon's locked pid file, removed on drop.
 #[derive(Debug)]
 pub struct Mark {
     path: PathBuf,
@@ -23,7 +23,7 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// Has this process found as a daemon.
+    /// Creates and locks this process's pid file in `directory`.
     pub fn put(directory: &Path) -> io::Result<Self> {
         let path = directory.join(format!("{PREFIX}{}", std::process::id()));
         loop {
@@ -34,7 +34,7 @@ impl Mark {
                 .mode(0o600)
                 .open(&path)?;
             flock(&file, FlockOperation::LockExclusive)?;
-            // Somebody may have removed it as nobody's just before.
+            // Another process may have removed the file as stale before it was locked.
             if fs::metadata(&path)
                 .is_ok_and(|there| file.metadata().is_ok_and(|ours| there.ino() == ours.ino()))
             {
@@ -50,12 +50,12 @@ impl Drop for Mark {
     }
 }
 
-/// A daemon that has been asked to end when its guests have.
+/// A daemon that has been asked to exit once it has no guests.
 #[derive(Debug)]
 pub struct Draining(File);
 
 impl Draining {
-    /// Waits until it has ended.
+    /// Waits until the daemon has exited.
     pub fn wait(&self) -> io::Result<()> {
         Ok(rustix::io::retry_on_intr(|| {
             flock(&self.0, FlockOperation::LockShared)
@@ -63,7 +63,7 @@ impl Draining {
     }
 }
 
-/// Asks all daemons with this runtime directory to take no new programs, and to end when those that are there have ended.
+/// Asks all daemons with this runtime directory to refuse new programs and exit once their guests are gone.
 pub fn drain(directory: &Path) -> io::Result<Vec<Draining>> {
     let mut draining = Vec::new();
     let entries = match fs::read_dir(directory) {
@@ -79,10 +79,10 @@ pub fn drain(directory: &Path) -> io::Result<Vec<Draining>> {
         };
         let file = File::open(entry.path())?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            // Its daemon was killed.
+            // Stale file of a killed daemon.
             Ok(()) => fs::remove_file(entry.path())?,
             Err(Errno::WOULDBLOCK) => match kill_process(pid, Signal::USR1) {
-                // A session of one that was killed is about to end.
+                // `ESRCH`: the daemon was killed, and a session that holds the lock is about to exit.
                 Ok(()) | Err(Errno::SRCH) => draining.push(Draining(file)),
                 Err(errno) => return Err(errno.into()),
             },

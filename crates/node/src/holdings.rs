@@ -1,8 +1,9 @@
-//! What a guest has open, for home to show it as its deputy's own.
+//! Reports a guest's open files to home, which shows them as the deputy's.
 //!
-//! Once a second, each guest that has computed since the last look has its descriptors compared with what home was told (`name_to_handle_at`:
-//! nothing is opened and the FUSE server is not asked), and home gets the changes (`descriptors`). 200 sleeping guests cost 0.3 ms of a
-//! processor per second; 200 that wake twice a second cost 9 ms.
+//! Once a second, each guest that has run since the last poll has its descriptors compared with the last
+//! report, and the changes are sent to home (`descriptors`). `name_to_handle_at` is used, so nothing is
+//! opened and the FUSE server is not involved. 200 sleeping guests cost 0.3 ms of CPU time per second; 200
+//! that wake twice a second cost 9 ms.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
@@ -15,17 +16,17 @@ use rustix::fs::FileType;
 use crate::fs::{HANDLE, OWN, SPECIAL};
 use crate::sys::inodes::fuse_node;
 
-/// What home has been told of one guest.
+/// A guest's open files as last reported to home.
 #[derive(Debug, Default)]
 pub struct Holdings {
     told: BTreeMap<u32, Held>,
 }
 
 impl Holdings {
-    /// Looks at what the process of a thread has open, and tells home what is not as it was.
+    /// Reads the descriptor table of `thread` and reports the changes to home.
     ///
     /// # Errors
-    /// The link's.
+    /// Fails if the link fails.
     pub fn tell(&mut self, shared: &Shared, pid: u32, thread: i32) -> Result<(), CallError> {
         let Some(now) = held_by(shared, thread) else {
             return Ok(());
@@ -48,7 +49,7 @@ impl Holdings {
     }
 }
 
-/// What home has of what a process has open; `None` if the process is gone.
+/// Returns a process's open files that have a counterpart at home, or `None` if the process has exited.
 fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, Held>> {
     let path = |rest: &str| CString::new(format!("/proc/{thread}/{rest}")).unwrap_or_default();
     let mut held = BTreeMap::new();
@@ -57,7 +58,7 @@ fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, Held>> {
         let Some(number) = number.filter(|&number| number < DESCRIPTORS_TOLD) else {
             continue;
         };
-        // What was closed just now is nothing, and so is what the node has made itself.
+        // Skip descriptors that were just closed and node-local objects.
         let file = path(&format!("fd/{number}"));
         let what = match fuse_node(&file) {
             Some((mount, node)) if shared.files.places.is_mount(mount) => what_home_has(shared, node),
@@ -77,7 +78,7 @@ fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, Held>> {
     Some(held)
 }
 
-/// A device that is the node's own and home's: of those that hold nothing, which go by one major number.
+/// Identifies a stateless device such as `/dev/null` (major 1), which is equivalent on the node and at home.
 fn device(path: &CStr) -> Option<Held> {
     let status = rustix::fs::stat(path).ok()?;
     let is_one = FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice
@@ -85,7 +86,7 @@ fn device(path: &CStr) -> Option<Held> {
     is_one.then(|| Held::Device(rustix::fs::minor(status.st_rdev)))
 }
 
-/// What a node of the file door is at home.
+/// Maps a FUSE inode ID to its file or object at home.
 fn what_home_has(shared: &Shared, node: u64) -> Option<Held> {
     match node {
         _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(Held::Object),

@@ -1,5 +1,6 @@
-//! The hub by which homes share locks, mail and names on this node: an agent of the node's account, in a directory of its own, which is started when
-//! the first of them asks for it and ends when nobody needs it. This process only carries packets between a home and it.
+//! Relays packets between a home and the hub through which homes share locks, mailboxes and names on this
+//! node. The hub is an agent of the node's account with its own directory. It starts on first use and exits
+//! when idle.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -14,10 +15,11 @@ use afield_link::packets::{self, AUTHORITY_SILENCE_MAX};
 use afield_link::secure::{Fingerprint, SecureStream};
 use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
-/// How long a refused home may take to hear why.
+/// Time that a refused home gets to read the reason.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Serves a home that is admitted, until it hangs up or the daemon says that it is admitted no more. Others are told why not.
+/// Relays for an admitted home until it disconnects or the daemon revokes it. Other homes receive the reason
+/// for their refusal.
 pub(crate) fn serve(
     directory: Option<&Path>,
     admitted: Result<(), String>,
@@ -36,23 +38,23 @@ pub(crate) fn serve(
             let text = format!("error code=node\n{why}");
             let packet = [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat();
             packets::send_all(&*stream, &packet, AUTHORITY_SILENCE_MAX)?;
-            // It has to read that before the connection is reset.
+            // Let the home read the error before the connection is reset.
             return packets::await_end(&*stream, REFUSAL_TIME_MAX);
         }
     };
     let ending = Arc::clone(&stream);
     std::thread::Builder::new().spawn(move || {
-        // The daemon says nothing else, and its end is the same.
+        // EOF means that the daemon has ended this connection or has exited.
         while !matches!(control.read(&mut [0; 64]), Ok(0) | Err(_)) {}
         ending.shutdown();
     })?;
     packets::carry(&stream, socket, AUTHORITY_SILENCE_MAX)
 }
 
-/// Connects to the hub for a home, and starts it if it does not run.
+/// Connects to the hub on behalf of a home, starting the hub if necessary.
 fn connect(directory: &Path, home: Fingerprint) -> io::Result<OwnedFd> {
     let socket = reach(directory)?;
-    // Ahead of all that the home says.
+    // Identify the home before relaying any of its packets.
     rustix::net::send(&socket, format!("from {home}").as_bytes(), SendFlags::NOSIGNAL)?;
     Ok(socket)
 }

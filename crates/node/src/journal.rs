@@ -1,13 +1,13 @@
-//! The journal: what the node has to know of its sessions when nobody is left who made them.
+//! The session journal, used to clean up after a daemon or agent has died.
 //!
-//! Each session has a file, made before its world, that says which processes it is made of and whose it is. A new session ends
-//! those of the same home's earlier incarnations; a daemon that starts ends those of daemons that are no more. Guests,
-//! init and everything in a world die with their session's process, so ending that is enough; init stands there for the moment
-//! in which the session has died and init has not yet been told.
+//! Before creating its sandbox, each session writes a file that names its processes and its home. A new
+//! session kills the sessions of the same home's earlier epochs, and a starting daemon kills those of dead
+//! daemons. Everything in a sandbox dies with the session process, so killing that is enough. Init is listed
+//! only for the window between the session's death and init's parent-death signal.
 //!
-//! A process is named by its pid and the time of its start, in a boot and a pid namespace: a name that is out of date is nobody's.
-//! So nothing has to be on the disk when the machine stops, and files are written without waiting for that. One that cannot be
-//! read is removed: what it named dies by itself, at the latest with its link.
+//! A process is identified by pid, start time, boot ID and pid namespace, so a stale entry matches no
+//! process. The files therefore need not survive a crash and are not synced. An unreadable file is removed;
+//! its session dies by itself, at the latest with its link.
 
 use std::fs;
 use std::io;
@@ -23,20 +23,20 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use thiserror::Error;
 use tracing::warn;
 
-/// Longest wait for the end of a process that has been killed.
+/// Maximum wait for a killed process to exit.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Largest file that is read.
+/// Maximum number of bytes read from a journal file.
 const ENTRY_BYTES_MAX: u64 = 4096;
 
-/// Most homes whose epochs are remembered.
+/// Maximum number of homes whose epochs are remembered.
 const HOMES_MAX: usize = 1024;
 
-/// The journal that this process keeps, and by what its home is known.
+/// This process's journal and the key fingerprint of the home it serves.
 static KEPT: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
-/// From now on sessions of this process, and of those it makes, are entered in the journal in `directory`. Ends what daemons have left
-/// that are no more; how many sessions that were.
+/// Enables the journal in `directory` for this process and its children. Kills sessions left by dead daemons
+/// and returns their number.
 pub fn keep(directory: &Path) -> Result<usize, JournalError> {
     let journal = Journal::open(directory)?;
     let ended = journal.recover()?;
@@ -44,15 +44,15 @@ pub fn keep(directory: &Path) -> Result<usize, JournalError> {
     Ok(ended)
 }
 
-/// This process serves the home that has proved to have this key.
+/// Records the authenticated key of the home that this process serves.
 pub fn known_as(key: &str) {
     if let Some((_, known)) = &mut *KEPT.lock().unwrap_or_else(PoisonError::into_inner) {
         key.clone_into(known);
     }
 }
 
-/// This process is a session of this home: what earlier incarnations of it have left has ended when this returns. `None` if no journal
-/// is kept.
+/// Registers this process as a session of `home`, after killing the sessions of its earlier epochs. Returns
+/// `None` if the journal is not enabled.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
@@ -66,68 +66,68 @@ pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError
     journal.enter(owner).map(Some)
 }
 
-/// Why a session may not begin.
+/// A journal error that prevents a session from starting.
 #[derive(Debug, Error)]
 pub enum JournalError {
-    /// The directory or a file in it.
+    /// The journal directory or a file in it could not be accessed.
     #[error("journal {}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The path that could not be accessed.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A later incarnation of this home has been here.
+    /// The home has already connected with a later epoch.
     #[error("this is incarnation {epoch} of a home that is at incarnation {latest} already")]
     Stale {
-        /// Of the home that comes.
+        /// The epoch that the connecting home presented.
         epoch: u64,
-        /// The latest known.
+        /// The latest epoch recorded for the home.
         latest: u64,
     },
-    /// An earlier incarnation's session cannot be ended.
+    /// A process of an earlier epoch's session could not be killed.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
     Lasting(u32),
 }
 
-/// A process, so that no other can be taken for it.
+/// A process identity that is safe against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// Its pid.
+    /// Process ID.
     pub pid: u32,
-    /// When it was started, in the kernel's ticks.
+    /// Start time in clock ticks since boot.
     pub start: u64,
 }
 
 impl Process {
-    /// A process that there is.
+    /// Identifies the live process with this pid, if any.
     pub fn of(pid: u32) -> Option<Self> {
         let text = afield_link::machine::read_proc(format!("/proc/{pid}/stat")).ok()?;
-        // The command's name, before that, may hold anything.
+        // The command name, in parentheses, may contain any character.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split(' ');
         if matches!(fields.next()?, "Z" | "X") {
             return None;
         }
-        // The twenty-second, of which the first was the third.
+        // Field 22 in proc(5); the state just consumed was field 3.
         let start = fields.nth(18)?.parse().ok()?;
         Some(Self { pid, start })
     }
 
-    /// A descriptor of it, if it is still there.
+    /// Opens a pidfd for the process if it is still alive.
     fn open(self) -> Option<OwnedFd> {
         let pid = Pid::from_raw(i32::try_from(self.pid).ok()?)?;
         let descriptor = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-        // Looked at when the descriptor is there: it is this one's, or the pid had another owner by then.
+        // Check the identity after opening, so that the pidfd cannot refer to a reused pid.
         (Self::of(self.pid) == Some(self)).then_some(descriptor)
     }
 
-    /// Whether it is still there.
+    /// Returns whether the process is still alive.
     pub fn lives(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
 
-    /// Ends it, and waits until it has ended; false if it does not.
+    /// Kills the process and waits for it to exit. Returns false if it does not.
     fn end(self) -> bool {
         let Some(descriptor) = self.open() else {
             return true;
@@ -153,14 +153,14 @@ impl Process {
     }
 }
 
-/// Whose a session is.
+/// The home that owns a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// What proves who it is: a key's fingerprint. Homes with different ones have nothing to do with each other.
+    /// Fingerprint of the home's key. Homes with different keys never affect each other.
     pub key: String,
-    /// Which of that user's homes.
+    /// ID that distinguishes homes with the same key.
     pub home: u64,
-    /// The home's incarnation.
+    /// The home's epoch, which increases with each new agent.
     pub epoch: u64,
 }
 
@@ -169,7 +169,7 @@ impl Owner {
         (&self.key, self.home) == (&other.key, other.home)
     }
 
-    /// For a file's name; keys have no length that is certain.
+    /// Returns a fixed-length file name for this home. The key is hashed because its length varies.
     fn name(&self) -> String {
         // FNV-1a.
         let hash = self.key.bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
@@ -179,20 +179,20 @@ impl Owner {
     }
 }
 
-/// What a session's file says.
+/// The contents of a session's journal file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The boot in which the pids mean something.
+    /// ID of the boot in which the pids are valid.
     pub boot: String,
-    /// The pid namespace in which they do.
+    /// Inode number of the pid namespace in which the pids are valid.
     pub namespace: u64,
-    /// Who made the session.
+    /// The daemon that forked the session.
     pub daemon: Process,
-    /// Its process.
+    /// The session process.
     pub session: Process,
-    /// Its world's init, once there is one.
+    /// The sandbox's init process, once it exists.
     pub init: Option<Process>,
-    /// Whose it is.
+    /// The home that owns the session.
     pub owner: Owner,
 }
 
@@ -212,13 +212,13 @@ impl Entry {
         text + &format!("owner {key} {home:x} {epoch}\nend\n")
     }
 
-    /// Reads a file; `None` if it is not what [`Entry::write`] wrote, whole.
+    /// Parses a journal file. Returns `None` unless it is a complete output of [`Entry::write`].
     pub fn read(text: &str) -> Option<Self> {
         let mut lines = text.lines().peekable();
         let process = |words: &str| {
             let (pid, start) = words.split_once(' ')?;
             let (pid, start) = (pid.parse().ok()?, start.parse().ok()?);
-            // Nobody means init of the machine, or a group.
+            // Reject the system's init and values that would denote a process group.
             (1 < pid && i32::try_from(pid).is_ok()).then_some(Process { pid, start })
         };
         if lines.next()? != "afield session 1" {
@@ -262,7 +262,7 @@ impl Entry {
     }
 }
 
-/// The journal of this machine's nodes that have the same directory.
+/// The session journal, shared by all daemons on this machine that use the same directory.
 #[derive(Debug, Clone)]
 pub struct Journal {
     directory: PathBuf,
@@ -272,7 +272,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// A journal in that directory, which is made, for sessions of the calling process.
+    /// Opens or creates the journal in `directory`, with the calling process as the daemon.
     pub fn open(directory: &Path) -> Result<Self, JournalError> {
         let failed = |source| JournalError::Io {
             path: directory.to_owned(),
@@ -299,7 +299,7 @@ impl Journal {
         })
     }
 
-    /// Ends what daemons have left that are no more. To be called when a daemon starts.
+    /// Kills sessions left by dead daemons and returns their number. Call this at daemon startup.
     pub fn recover(&self) -> Result<usize, JournalError> {
         let _turn = self.lock()?;
         let mut ended = 0;
@@ -317,10 +317,10 @@ impl Journal {
         Ok(ended)
     }
 
-    /// Enters a session of the calling process. Sessions of the home's earlier incarnations have ended when this returns.
+    /// Registers the calling process as a session, after killing the sessions of the home's earlier epochs.
     ///
     /// # Errors
-    /// A later incarnation has been here; or the journal cannot be kept.
+    /// Fails if a later epoch has been recorded or the journal cannot be updated.
     pub fn enter(&self, owner: Owner) -> Result<Registration, JournalError> {
         let _turn = self.lock()?;
         self.note_epoch(&owner)?;
@@ -366,7 +366,7 @@ impl Journal {
         Ok(file)
     }
 
-    /// Sessions whose processes may still be there; files of others are removed.
+    /// Returns the entries of the current boot and pid namespace, and removes all others.
     fn entries(&self) -> Vec<(PathBuf, Entry)> {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return Vec::new();
@@ -389,7 +389,7 @@ impl Journal {
         entries
     }
 
-    /// Remembers the home's incarnation, which must not be earlier than the latest.
+    /// Records the home's epoch. Fails if a later one is already recorded.
     fn note_epoch(&self, owner: &Owner) -> Result<(), JournalError> {
         let path = self.directory.join(format!("epoch.{}", owner.name()));
         let latest = read_short(&path).and_then(|text| text.trim().parse::<u64>().ok());
@@ -407,7 +407,7 @@ impl Journal {
         write_whole(&path, &format!("{}\n", owner.epoch))
     }
 
-    /// Keeps the number of epochs that are remembered within its bound.
+    /// Removes the oldest epoch files, so that one more fits within `HOMES_MAX`.
     fn forget_oldest(&self) {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return;
@@ -425,7 +425,8 @@ impl Journal {
     }
 }
 
-/// A session's file. It stays when this is dropped: whoever comes next removes it, when it has looked whether all has ended.
+/// A session's journal file. It is not removed on drop: a later session or daemon removes it after checking
+/// that its processes are gone.
 #[derive(Debug)]
 pub struct Registration {
     path: PathBuf,
@@ -433,7 +434,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// The session has a world now.
+    /// Records the pid of the sandbox's init.
     pub fn note_init(&mut self, pid: u32) -> Result<(), JournalError> {
         self.entry.init = Process::of(pid);
         self.save()
@@ -452,7 +453,7 @@ fn read_short(path: &Path) -> Option<String> {
     Some(text)
 }
 
-/// Whoever reads it sees all of it, or what was there before.
+/// Replaces a file's contents atomically.
 fn write_whole(path: &Path, text: &str) -> Result<(), JournalError> {
     let part = path.with_extension(format!("part{}", std::process::id()));
     fs::write(&part, text)
@@ -477,7 +478,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory of this test's own, gone when it ends.
+    /// A temporary directory, removed on drop.
     struct Folder(PathBuf);
 
     impl Folder {
@@ -506,7 +507,7 @@ mod tests {
         }
     }
 
-    /// A session that another process is said to be.
+    /// Writes a journal entry that names `session` as a session process.
     fn plant(journal: &Journal, session: &Child, daemon: Process, owner: Owner) -> PathBuf {
         let registration = Registration {
             path: journal.directory.join(format!("session.{}", session.id())),
@@ -546,7 +547,7 @@ mod tests {
         for session in &mut sessions[1..] {
             assert!(!has_ended(session));
         }
-        // One that was thought dead has no more to say here.
+        // An agent with a superseded epoch is refused.
         assert!(matches!(
             journal.enter(owner("a", 1, 6)),
             Err(JournalError::Stale { epoch: 6, latest: 7 })
@@ -556,7 +557,7 @@ mod tests {
             session.kill().unwrap();
             session.wait().unwrap();
         }
-        // Files of sessions that have ended go when the next one comes.
+        // The next session removes the files of exited ones.
         journal.enter(owner("a", 1, 7)).unwrap();
         assert_eq!(journal.entries().len(), 1);
     }
@@ -572,7 +573,7 @@ mod tests {
         daemon.wait().unwrap();
         plant(&journal, &orphan, dead, owner("a", 1, 1));
         plant(&journal, &kept, journal.daemon, owner("a", 1, 1));
-        // A pid that somebody else has by now is nobody's business.
+        // A process that has reused the pid must not be killed.
         let path = plant(&journal, &other, dead, owner("a", 1, 1));
         let text = fs::read_to_string(&path).unwrap();
         let start = Process::of(other.id()).unwrap().start;
@@ -599,7 +600,7 @@ mod tests {
         }
     }
 
-    /// Every prefix and mutation of a good file is that file, another good one, or refused; none names init or a group.
+    /// Truncated files are rejected, and no mutated file names pid 1 or a process group.
     #[test]
     fn damaged_files_are_refused() {
         let process = |pid| Process { pid, start: 12345 };

@@ -1,16 +1,16 @@
-//! The node's side of afield: lends this machine's CPUs to the user mode of other machines' processes.
+//! The node side of afield, which runs the user mode of other machines' processes on this machine's CPUs.
 //!
-//! * [`daemon`]: accepts homes.
-//! * [`admission`]: which homes, and what they may have.
-//! * [`bridge`]: from a login by ssh to a daemon.
-//! * `login_scope`: has a daemon outlive the login that has started it.
+//! * [`daemon`]: accepts connections from homes.
+//! * [`admission`]: authorized homes and their resource limits.
+//! * [`bridge`]: connects an ssh login to a daemon.
+//! * `login_scope`: lets a daemon outlive the login that started it.
 //! * `shutdown`: drains such a daemon before the machine shuts down.
-//! * [`obstacles`]: why this machine cannot be a node.
-//! * [`session`]: serves one home, in a process of its own.
-//! * `delivery`: hands on what comes from home, in order.
-//! * `world`: the namespaces and mounts a session's guests live in, and its init.
-//! * [`journal`]: which sessions there are, for when nobody is left who made them.
-//! * `moving`: guests that go to another node, or come from one.
+//! * [`obstacles`]: diagnoses why this machine cannot be a node.
+//! * [`session`]: serves one home, in its own process.
+//! * `delivery`: dispatches frames from home in order.
+//! * `world`: the sandbox (namespaces, mounts and init) in which a session's guests run.
+//! * [`journal`]: records sessions for cleanup after a crash.
+//! * `moving`: moves guests to and from other nodes.
 
 pub mod admission;
 pub mod bridge;

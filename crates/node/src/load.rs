@@ -1,4 +1,4 @@
-//! How loaded this machine is, for homes that choose where programs compute.
+//! Measures this machine's load for homes' placement decisions.
 
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -13,32 +13,32 @@ use crate::admission::{Limits, Quota, resident_bytes};
 use crate::guests::Guests;
 use crate::sys::process;
 
-/// A look at CPU times is compared with the one before if that is not older than this, nor younger than [`SPAN_MIN`].
+/// Maximum age at which the previous CPU time sample is reused as the baseline. The minimum is [`SPAN_MIN`].
 const SPAN_MAX: Duration = Duration::from_secs(5);
 
-/// The kernel counts in hundredths of a second.
+/// Minimum interval between CPU time samples. The kernel counts in 10 ms ticks.
 const SPAN_MIN: Duration = Duration::from_millis(100);
 
-/// New guests stay away if the owner's work leaves less than this of a CPU.
+/// The node reports itself busy if local work leaves less than this fraction of one CPU.
 const CPU_PART_MIN: f64 = 0.5;
 
-/// What home wants to know.
+/// A load query from home.
 #[derive(Debug)]
 pub enum Question {
-    /// How loaded the machine is.
+    /// Asks for the machine's load.
     Load(Answer<Load>),
-    /// What each guest has used.
+    /// Asks for each guest's CPU time and memory use.
     Uses(Answer<Vec<GuestUse>>),
 }
 
-/// What all have used of the CPUs, and what of that the guests with this session.
+/// A sample of the machine's CPU times and of the share used by this session and its guests.
 #[derive(Clone, Copy)]
 struct Look {
     times: CpuTimes,
     guests: Duration,
 }
 
-/// Answers each home's question as long as the session lasts. Costs nothing while nobody asks.
+/// Answers load queries for the life of the session. Samples only on demand.
 pub fn serve(guests: &Guests, (limits, quota): (&Limits, &Quota), init: u32, questions: &Receiver<Question>) {
     let mut before: Option<Look> = None;
     for question in questions {
@@ -84,19 +84,19 @@ fn look(guests: &Guests, init: u32) -> Option<Look> {
         .iter()
         .filter_map(|(_, leader)| process::processor_time_ns(*leader));
     let nanoseconds: i128 = running.sum();
-    // This process serves them.
+    // Count this session process too, since it works for the guests.
     let own = clock_gettime(ClockId::ProcessCPUTime);
     let own = Duration::new(own.tv_sec as u64, own.tv_nsec as u32);
     Some(Look {
         times: CpuTimes::now()?,
-        // Init waits for all guests, so it has the time of those that have ended.
+        // Init reaps all guests, so its child times cover those that have exited.
         guests: Duration::from_nanos(nanoseconds as u64) + children_time(init) + own,
     })
 }
 
 /// CPU time of the children that a process has waited for.
 fn children_time(process: u32) -> Duration {
-    /// Of `/proc/PID/stat`, counted behind the name.
+    /// Index of `cutime` among the fields after the command name in `/proc/PID/stat`.
     const CHILDREN_TIMES: usize = 13;
     let text = afield_link::machine::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
     let fields = text

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::logind;
 
-/// How long the service manager may take to move a process once it has agreed, and how often that is looked at.
+/// Timeout and polling interval while the service manager moves this process to its new scope.
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_PERIOD: Duration = Duration::from_millis(2);
 
@@ -23,10 +23,10 @@ fn manager_outlives_login() -> io::Result<bool> {
         || !is_root && logind::is_true(logind::MANAGER, "KillUserProcesses")?)
 }
 
-/// Moves this process, and its later children, out of the login that has started it, if they last longer that way.
+/// Moves this process and its future children out of the login's scope, if that lets them live longer.
 ///
 /// # Errors
-/// The service manager's words, or there is none.
+/// Fails if the user's service manager is unavailable or refuses.
 pub fn leave() -> io::Result<()> {
     if !logind::is_in_login() || !manager_outlives_login()? {
         return Ok(());
@@ -39,14 +39,16 @@ pub fn leave() -> io::Result<()> {
         &[
             &["--user", "call", manager, "/org/freedesktop/systemd1"][..],
             &method,
-            // Name, what to do if it exists, properties (process ids, and that a failed scope is forgotten), no other units.
+            // Unit name, conflict mode, properties (pids, and garbage-collect on failure), no auxiliary
+            // units.
             &["ssa(sv)a(sa(sv))", &unit, "fail"],
             &["2", "PIDs", "au", "1", &pid],
             &["CollectMode", "s", "inactive-or-failed", "0"],
         ]
         .concat(),
     )?;
-    // It answers before it has moved this process, and a session's process that is made until then would stay behind.
+    // The manager replies before it moves the process. A session forked in between would stay in the login's
+    // scope.
     let until = Instant::now() + MOVED_WITHIN;
     while logind::is_in_login() {
         if Instant::now() > until {

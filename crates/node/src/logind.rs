@@ -30,7 +30,7 @@ fn is_of_login(groups: &str) -> bool {
     units.any(|unit| unit.starts_with("session-") && unit.ends_with(".scope"))
 }
 
-/// Reads a boolean property.
+/// Reads a boolean D-Bus property.
 pub fn is_true(object: [&str; 3], property: &str) -> io::Result<bool> {
     let value = busctl(&[&["get-property"], &object[..], &[property]].concat())?;
     Ok(value == "b true")

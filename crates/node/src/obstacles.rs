@@ -26,7 +26,7 @@ pub enum Prevents {
     Calls,
 }
 
-/// A setting that has to change.
+/// A setting that prevents this machine from being a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     /// The operation that fails because of this setting.
@@ -59,7 +59,7 @@ impl Container {
         }
     }
 
-    /// Names this runtime's spelling of a setting.
+    /// Formats the remedy for this container runtime.
     fn remedy(self, [podman, docker, kubernetes]: [&str; 3]) -> String {
         match self {
             Self::Podman => format!("start the container with `{podman}`"),
@@ -75,9 +75,9 @@ enum Fuse {
     Usable,
     Missing,
     OtherDevice,
-    /// By the file's mode.
+    /// Access is denied by the file mode.
     NotWritable,
-    /// By the device cgroup.
+    /// Access is denied by the device cgroup.
     Forbidden,
 }
 
@@ -97,7 +97,7 @@ impl Fuse {
     }
 }
 
-/// The relevant settings. The default has no obstacle.
+/// The settings that can prevent running a node. The default has no obstacle.
 #[derive(Debug, Default)]
 struct Environment {
     container: Option<Container>,

@@ -1,4 +1,5 @@
-//! What home asks of the session. The link's reader executes it, so nothing here waits, or writes to the link.
+//! Handlers for home's RPCs to the session. They run on the link reader, so they must not block or write to
+//! the link.
 
 use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
@@ -22,22 +23,22 @@ use crate::spawner::Task;
 use crate::sys;
 use crate::trace::{self, Order, Session as _, Tracer};
 
-/// The session, as home sees it.
+/// The session's implementation of the `Node` RPC interface.
 pub struct Server {
-    /// The doors, and by them the guests.
+    /// Shared state of the FUSE server and the syscall supervisor, including the guest registry.
     pub doors: Arc<Doors>,
     /// Guests that are being moved.
     pub moves: Arc<Moves>,
-    /// To the spawner.
+    /// Channel to the spawner thread.
     pub spawner: Sender<Task>,
-    /// To the thread that looks how loaded the machine is.
+    /// Channel to the thread that measures load.
     pub loads: Sender<Question>,
-    /// Where home's file systems are mounted, until the spawner takes it.
+    /// Home's latest mount table, until the spawner applies it.
     pub mounts: Arc<Mutex<Option<Vec<MountPoint>>>>,
 }
 
 impl Server {
-    /// Has a thread of its own find an answer.
+    /// Computes and sends a reply on a new thread.
     fn apart<T: Serialize + Send + 'static>(
         &self,
         answer: Answer<T>,
@@ -65,7 +66,7 @@ impl Node for Server {
     }
 
     fn mounts(&self, points: Vec<MountPoint>) -> Result<(), SessionError> {
-        // Only the latest counts, so no more than one waits.
+        // Only the latest table matters, so at most one task is queued.
         let mut waiting = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.replace(points).is_none() {
             let _ = self.spawner.send(Task::Mount(Arc::clone(&self.mounts)));
@@ -89,7 +90,7 @@ impl Node for Server {
     fn kill(&self, pid: u32) -> Result<(), SessionError> {
         self.moves.forget(pid);
         self.doors.kill(pid);
-        // It may not have begun.
+        // The guest may not have started yet.
         self.doors.tracer.give(Order::Kill { pid });
         Ok(())
     }
@@ -141,7 +142,7 @@ impl Node for Server {
         if let Some(leader) = leader
             && let Err(error) = sys::process::set_priority(leader, nice)
         {
-            // To lower it again may be more than the node's user may do.
+            // The node's user may not be permitted to lower a nice value.
             debug!("priority of {pid}: {error}");
         }
         Ok(())
@@ -302,7 +303,7 @@ impl Node for Server {
     }
 
     fn load(&self, answer: Answer<Load>) -> Result<(), SessionError> {
-        // That thread lives as long as the session.
+        // The load thread lives as long as the session.
         let _ = self.loads.send(Question::Load(answer));
         Ok(())
     }

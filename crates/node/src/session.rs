@@ -1,19 +1,19 @@
-//! A session: everything a node does for one home, in one process. This module makes its parts and gives each what it uses; none of them
-//! knows all.
+//! A session: the process that serves one home. This module creates the session's components and gives each
+//! only the dependencies it needs.
 //!
-//! | thread | does |
+//! | thread | role |
 //! |---|---|
-//! | main | waits for the link's end |
-//! | link (several) | read the link in turn; in its turn none touches guest memory or writes to the link |
-//! | file door | reads the FUSE device |
-//! | notify door (one per job) | takes notified calls |
-//! | tracer | all ptrace |
-//! | memory | completes calls that touch guest memory, where the link's readers are too few |
-//! | load | looks how loaded the machine is, when home asks |
-//! | titles | looks what guests call themselves, and what they have open |
-//! | spawner | starts first guests, with init |
-//! | notifier | tells the kernel of changed files |
-//! | gate | delivers what has waited for that |
+//! | main | waits for the link to close |
+//! | link (several) | take turns reading the link; the active one never accesses guest memory or writes to the link |
+//! | FUSE server | reads the FUSE device |
+//! | syscall supervisor (one per job) | receives seccomp notifications |
+//! | tracer | makes all ptrace calls |
+//! | memory | completes calls that access guest memory when no link reader can be spared |
+//! | load | measures the machine's load on request |
+//! | titles | polls guests' command lines and open files |
+//! | spawner | starts each job's first guest through init |
+//! | notifier | sends cache invalidations to the kernel |
+//! | gate | delivers frames that were queued behind invalidations |
 
 use std::io::{self, Read};
 use std::net::IpAddr;
@@ -58,7 +58,7 @@ use crate::trace::{Handle, Order, Orders, Tracer};
 use crate::world::{World, WorldError};
 use afield_mount::facts::Facts;
 
-/// How long a peer may take for its first words.
+/// Timeout for the home's `Hello` frame.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
 
 /// Why a session ended.
@@ -67,38 +67,38 @@ pub enum SessionError {
     /// The link failed.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// The home speaks another version.
+    /// The home uses a different protocol version.
     #[error("the home speaks protocol {home} (version {version}), this node {node}: {}", Side::Node.older(*home))]
     Version {
-        /// Its protocol.
+        /// The home's protocol number.
         home: u32,
-        /// Its version.
+        /// The home's afield version.
         version: String,
-        /// Ours.
+        /// This node's protocol number.
         node: u32,
     },
-    /// The home has not what is needed.
+    /// The home lacks a required RPC interface or version.
     #[error("{0}: {older}", older = Side::Node.older_by_interface(.0))]
     Interface(#[from] BindError),
-    /// The journal.
+    /// The session could not be registered in the journal.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// It asks for what cannot be.
+    /// The home violated the protocol.
     #[error("protocol violation: {0}")]
     Violation(String),
-    /// No secured link.
+    /// The TLS handshake failed.
     #[error("{0}")]
     Secure(#[from] SecureError),
-    /// The link's first words.
+    /// The link's initial handshake failed.
     #[error("{0}")]
     Greeting(#[from] GreetingError),
-    /// Nobody knows the home.
+    /// The home with this key is not admitted.
     #[error("a home with the key {0} was not admitted")]
     NotAdmitted(Fingerprint),
-    /// No world could be made.
+    /// The sandbox could not be created.
     #[error("cannot create a sandbox for this session: {0}")]
     World(#[from] WorldError),
-    /// The kernel refused something basic.
+    /// A system call failed.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
@@ -118,26 +118,26 @@ impl From<DispatchError<SessionError>> for SessionError {
     }
 }
 
-/// On what terms a home is served. The default: it may have everything, for as long as it likes.
+/// Limits and resources for serving a home. The default imposes no limits.
 #[derive(Default)]
 pub struct Terms {
-    /// What it may have.
+    /// The home's resource limits.
     pub limits: Limits,
-    /// How many guests.
+    /// The home's quota of guests.
     pub quota: Quota,
-    /// When the other end says something and closes, the session ends for that reason.
+    /// Control socket to the daemon. A message followed by EOF ends the session with that reason.
     pub control: Option<UnixStream>,
-    /// The home's key, if it has shown one.
+    /// The home's key, if the link is authenticated.
     pub key: Option<Fingerprint>,
-    /// The address of this machine under which it was reached.
+    /// The address at which the home reached this machine.
     pub address: Option<IpAddr>,
-    /// What is kept of its files.
+    /// Policy for caching the home's file contents on disk.
     pub keeping: Option<store::Policy>,
-    /// Places in memory that home shares.
+    /// Allocator for buffers in memory shared with a home on this machine.
     pub(crate) leases: Option<Arc<Leases>>,
-    /// Where a home on this machine hands over connections.
+    /// Channel on which a home on this machine passes socket descriptors.
     pub(crate) fd_channel: Option<FdChannel>,
-    /// What a thread does for further connections of this home.
+    /// Body of the thread that accepts the home's reconnections.
     pub arrivals: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -150,11 +150,11 @@ impl std::fmt::Debug for Terms {
     }
 }
 
-/// Tells a home that it is not served, without listening to it.
+/// Sends a refusal to a home and discards whatever it has sent.
 pub fn refuse(link: Socket, name: &str, why: &str, limit: Duration) -> Result<(), SessionError> {
     let (mut reader, writer) = stream::split(link)?;
     refuse_home(&writer, name, why)?;
-    // Were the connection closed while something of home's is unread, the words would be lost on the way.
+    // Closing with unread data would reset the connection and could lose the refusal.
     reader.set_timeout(Some(limit))?;
     let deadline = Instant::now() + limit;
     while Instant::now() < deadline && reader.read_frame().is_ok() {}
@@ -162,13 +162,13 @@ pub fn refuse(link: Socket, name: &str, why: &str, limit: Duration) -> Result<()
     Ok(())
 }
 
-/// Serves one home until it goes. The process must have one thread; afterwards it should end.
+/// Serves one home until it disconnects. The process must be single-threaded and should exit afterwards.
 pub fn serve(reader: Reader, writer: Writer, name: &str, terms: Terms) -> Result<(), SessionError> {
     let last = writer.clone();
     serve_until_end(reader, writer, name, terms).inspect_err(|_| end_link(&last))
 }
 
-/// Home hears of everything before the process ends. For a thread that has the link's descriptors.
+/// Flushes and closes the link. The calling thread's descriptor table must contain the link.
 fn end_link(writer: &Writer) {
     writer.shutdown();
     writer.finish();
@@ -216,20 +216,21 @@ fn serve_until_end(mut reader: Reader, writer: Writer, name: &str, terms: Terms)
     }
 }
 
-/// Does the work in another thread, with descriptors that are not among the process's as others see them, which are those of its first
-/// thread (`/proc/PID/fd`): connections are their guests', and who ends all who have one (`fuser -k`) means the guests.
+/// Runs `work` on another thread and removes the descriptors from the main thread, so that `/proc/PID/fd`
+/// does not list them. The session holds sockets on behalf of guests, and `fuser -k` should kill only the
+/// guests.
 fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let worker = thread::Builder::new()
             .name("session".to_owned())
             .spawn_scoped(scope, work)?;
-        // This thread does nothing but wait. If it keeps its descriptors, they are seen.
+        // This thread only waits. On failure the descriptors merely stay visible.
         let _ = sys::namespaces::keep_only(&[]);
         worker.join().map_err(|_| io::Error::other("it has failed"))
     })
 }
 
-/// Serves a home whose guests' world is made.
+/// Serves a home once its sandbox has been created.
 fn serve_world(
     (mut reader, writer): (Reader, Writer),
     name: &str,
@@ -369,14 +370,14 @@ fn serve_world(
     if let (Some(contents), Some(init)) = (&mount.files.contents, init)
         && contents.is_busy()
     {
-        // Guests do not go on meanwhile.
+        // Kill the guests first, so that they do not run while the content cache is flushed.
         let _ = pidfd_send_signal(init, Signal::KILL);
         contents.finish();
     }
     ended
 }
 
-/// What is kept of a home's files. A home on this machine has them itself.
+/// Opens the on-disk cache of a home's file contents. The embedded node needs none.
 fn open_store(terms: &Terms) -> Option<Store> {
     let policy = terms.keeping.as_ref().filter(|policy| policy.most_bytes > 0)?;
     let home: String = terms
@@ -394,14 +395,15 @@ fn open_store(terms: &Terms) -> Option<Store> {
     }
 }
 
-/// What the daemon writes when home is to move its guests elsewhere. What follows is why the session ends.
+/// Control byte with which the daemon requests evacuation of the guests. Any other data is the reason for
+/// ending the session.
 pub const VACATE: u8 = 0;
 
-/// Does what the daemon says: ends the session when that says why.
+/// Handles the daemon's requests to evacuate guests or end the session.
 fn heed_daemon(shared: &Arc<Shared>, quota: Quota, mut control: UnixStream) {
     let mut first = [0];
     let mut why = String::new();
-    // If the daemon is gone, so is this process.
+    // EOF needs no handling: this process dies with the daemon.
     while matches!(control.read(&mut first), Ok(1)) {
         if first == [VACATE] {
             let (vacating, quota) = (Arc::clone(shared), quota.clone());
@@ -438,7 +440,7 @@ fn watch_init(tracer: &Arc<Handle>, init: u32) {
     let watcher = Arc::clone(tracer);
     let watch = move || {
         sys::process::wait_for_end(init);
-        // All guests have ended before it, and the kernel has told the tracer.
+        // All guests exit before init does, so the tracer has already been notified of them.
         watcher.give(Order::End);
     };
     if let Err(error) = start("init", watch) {
@@ -455,7 +457,7 @@ fn greet(reader: &mut Reader) -> Result<Hello, SessionError> {
         }
         .into());
     }
-    // Any version's hello begins with its protocol.
+    // In every version, `Hello` begins with the protocol number.
     let protocol = u32::from(*frame.payload.first().unwrap_or(&0) & 0x7f);
     let hello: Hello = match wire::decode(&frame.payload) {
         Ok(hello) => hello,
@@ -505,8 +507,8 @@ fn welcome(
     writer.write_frame(Kind::Welcome, 0, &[&wire::encode(&message)?])
 }
 
-/// Serves a home over a socketpair whose end was inherited. First of all come the memory that home shares, and where it hands over
-/// connections.
+/// Serves a local home over an inherited socket pair. The first two bytes carry the descriptors of the shared
+/// memory area and of the descriptor-passing channel.
 pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
     sys::namespaces::die_with_parent(None)?;
     let socket = UnixStream::from(descriptor);
@@ -515,7 +517,7 @@ pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
     let terms = Terms {
         fd_channel: fd_channel.map(FdChannel::from),
         leases: area.map(|area| Leases::new(area.as_fd())).transpose()?,
-        // The owner's own programs are all that runs here.
+        // Only the machine owner's programs run here, so use normal priority.
         limits: Limits {
             competes: true,
             ..Limits::default()

@@ -1,4 +1,4 @@
-//! Starts first guests, by way of init.
+//! Starts the first guest of each job, through the sandbox's init.
 
 use std::collections::HashSet;
 use std::io::{ErrorKind, Read, Write};
@@ -19,53 +19,53 @@ use crate::sys::{seccomp, sockets};
 use crate::trace::{Order, died};
 use crate::world::{World, WorldError};
 
-/// What is done together with init.
+/// A spawner task, carried out with the sandbox's init.
 #[derive(Debug)]
 pub enum Task {
-    /// A guest is started.
+    /// Start a guest.
     Start(Box<Spawn>),
-    /// A process is made ahead of its guest.
+    /// Create the target process of a pre-copy.
     Prepare(Box<Prepared>),
-    /// It gets what the guest has open.
+    /// Send a guest's descriptors to its pre-copy target process.
     Furnish(Furnishing),
-    /// Home's file systems are mounted elsewhere now; where, is there until it is taken.
+    /// Apply home's new mount table, which is taken from the shared slot.
     Mount(Arc<Mutex<Option<Vec<MountPoint>>>>),
 }
 
-/// A process that is made ahead of its guest.
+/// A request to create the target process of a pre-copy.
 #[derive(Debug)]
 pub struct Prepared {
-    /// With little open: what it has mapped, and a [channel](Inherited::Channel).
+    /// The process to create. Its only descriptors are its mapped files and a [channel](Inherited::Channel).
     pub spawn: Spawn,
-    /// Numbers of descriptors that the guest has whose offset is home's.
+    /// Numbers of the guest's descriptors whose file offset is maintained at home.
     pub seekable: Vec<u32>,
-    /// Its end of that.
+    /// The new process's end of the channel on which it will receive descriptors.
     pub channel: OwnedFd,
 }
 
-/// What is sent to a process that was made ahead.
+/// A request to open a guest's descriptors and send them to its pre-copy target process.
 #[derive(Debug)]
 pub struct Furnishing {
-    /// What its guest has open.
+    /// The guest's descriptors.
     pub descriptors: Vec<Descriptor>,
-    /// The other end of its channel.
+    /// The sending end of the target process's descriptor channel.
     pub channel: OwnedFd,
-    /// Hears when all has been sent.
+    /// Receives the result once all descriptors are sent.
     pub answer: Sender<Result<(), SpawnError>>,
 }
 
-/// Starts guests one after the other.
+/// Starts guests, one at a time.
 pub struct Spawner {
     doors: Arc<Doors>,
     limits: Limits,
     quota: Quota,
     world: World,
-    /// Whether the world can be lived in.
+    /// The result of mounting the sandbox's file systems.
     ready: Result<(), WorldError>,
 }
 
 impl Spawner {
-    /// A spawner for a world that was, or was not, mounted.
+    /// Creates a spawner. If `ready` is an error, every start fails with it.
     pub fn new(
         doors: Arc<Doors>,
         (limits, quota): (Limits, Quota),
@@ -81,7 +81,7 @@ impl Spawner {
         }
     }
 
-    /// Does what home has asked for.
+    /// Executes one task.
     pub fn run(&self, task: Task) {
         match task {
             Task::Start(spawn) => {
@@ -97,7 +97,7 @@ impl Spawner {
                 answer,
             }) => {
                 note_objects(&self.doors.mount.files.handles, &descriptors);
-                // Who asked may have given up.
+                // The receiver may have timed out.
                 let _ = answer.send(self.furnish(descriptors, channel));
             }
             Task::Mount(points) => {
@@ -120,7 +120,7 @@ impl Spawner {
         );
     }
 
-    /// Starts a guest, or tells home why not. That it was started, the tracer tells.
+    /// Starts a guest and reports any failure to home. The tracer reports success.
     fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: Option<OwnedFd>) {
         let start = || self.start((spawn, seekable), channel.as_ref(), self.admit()?);
         let result = match &self.ready {
@@ -143,17 +143,18 @@ impl Spawner {
             }
         }
         if self.ready.is_err() {
-            // The job has been told why; the next one gets another session, whose world may do better.
+            // The job has its error. End the session, so that the next job gets a fresh sandbox.
             self.doors.mount.writer.shutdown();
         }
     }
 
-    /// Whether the world ends, and the session with it: a job that has come too late is for home to try again.
+    /// Returns whether the sandbox, and thus the session, is shutting down. Home retries jobs that arrive too
+    /// late.
     fn is_dying(&self) -> bool {
         matches!(self.ready, Err(WorldError::Died)) || (self.ready.is_ok() && self.world.has_lost_init())
     }
 
-    /// Whether this home may have one more job now.
+    /// Checks that the home may start a job now, and reserves quota for it.
     fn admit(&self) -> Result<Seat, SpawnError> {
         if let Some(why) = self.limits.closed(crate::sys::wall::moment()) {
             return Err(failure(&why, libc::EPERM));
@@ -168,7 +169,8 @@ impl Spawner {
         seat.map_err(|most| failure(&admission::too_many(most), libc::EAGAIN))
     }
 
-    /// `channel` goes to the guest.
+    /// Creates a guest through init and runs the startup handshake. `channel`, if any, is passed to the
+    /// guest.
     fn start(
         &self,
         (spawn, seekable): (&Spawn, &[u32]),
@@ -236,10 +238,10 @@ impl Spawner {
         notify::start(&self.doors, listener, spawn.is_spread).map_err(step("starting a thread"))?;
         ours.write_all(b"x").map_err(step("start of the guest"))?;
 
-        // The end of the channel is its execve.
+        // A successful `execve` closes the channel.
         match ours.read(&mut tag) {
             Ok(0) => {
-                // Or its end.
+                // EOF can also mean that the process died.
                 self.doors.tracer.give(Order::Executing { pid: spawn.pid });
                 Ok(())
             }
@@ -267,7 +269,7 @@ impl Spawner {
         Ok(())
     }
 
-    /// Several of a job's descriptors may be of one object, and it may ignore signals from the start.
+    /// Records a job's inherited state: duplicated descriptors and whether `SIGCHLD` is ignored.
     fn note_inherited(&self, spawn: &Spawn) {
         let mut seen = HashSet::new();
         let mut register = self.doors.mount.guests.lock();
@@ -298,7 +300,8 @@ impl Spawner {
     }
 }
 
-/// Takes note of the home objects that a guest has from the start. Gives the numbers of those whose offset is home's.
+/// Registers the home objects that a guest inherits. Returns the descriptors whose file offset is maintained
+/// at home.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     // The supervisor does not see the `epoll_ctl` calls that restore these registrations.
     let mut edges = HashSet::new();
@@ -341,7 +344,8 @@ fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     seekable
 }
 
-/// What fails with a guest at the other end fails because that has been killed, whatever it was at.
+/// Converts an I/O error during a start. A broken channel or `ESRCH` means that the guest was killed,
+/// whatever the step.
 fn failed(step: &str, error: &std::io::Error) -> SpawnError {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => died(),
@@ -359,7 +363,7 @@ fn failure(step: &str, errno: i32) -> SpawnError {
     }
 }
 
-/// Reads the error that a guest said before it ended.
+/// Reads the error that a guest reported before it exited.
 fn said_failure(channel: &mut UnixStream, said: bool) -> SpawnError {
     let mut text = Vec::new();
     if said && let Err(error) = channel.take(4096).read_to_end(&mut text) {

@@ -1,5 +1,6 @@
-//! Looks from time to time what guests call themselves and what they have open, and tells home. A program may write over its arguments in
-//! memory, as servers do to say what each of their processes is for, and it opens and closes files without asking: no event tells of that.
+//! Periodically reports guests' names, command lines and open files to home. Polling is needed because no
+//! event occurs when a program overwrites its arguments (as servers do to label their processes) or opens and
+//! closes files.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,33 +14,34 @@ use tracing::debug;
 use crate::holdings::Holdings;
 use crate::sys::process;
 
-/// How often.
+/// Polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// A guest to look at.
+/// A snapshot of the registry entry of a guest to poll.
 #[derive(Debug, Clone, Copy)]
 struct Guest {
     serial: u64,
     pid: u32,
     leader: i32,
-    /// One of its threads that has not ended.
+    /// A live thread of the guest.
     thread: i32,
-    /// Digest of its arguments.
+    /// Hash of the command line last reported.
     title: u64,
-    /// Others may change what it has open while it does not run.
+    /// Whether the descriptor table is shared, so that it can change while the guest sleeps.
     shares_descriptors: bool,
 }
 
-/// What was seen of a guest last.
+/// A guest's state at the previous poll.
 #[derive(Debug, Default)]
 struct Seen {
-    /// How long it had run by then.
+    /// CPU time that the guest had used.
     ran_ns: Option<i128>,
     name: Vec<u8>,
     holdings: Holdings,
 }
 
-/// Looks as long as the session lasts. Reading what a process shows touches its memory: this is for a thread of its own.
+/// Polls guests for the life of the session. Needs its own thread, because reading a command line accesses
+/// guest memory.
 pub fn watch(shared: &Arc<Shared>) {
     let mut seen: HashMap<u64, Seen> = HashMap::new();
     loop {
@@ -50,7 +52,7 @@ pub fn watch(shared: &Arc<Shared>) {
         seen.retain(|serial, _| guests.iter().any(|guest| guest.serial == *serial));
         for guest in guests {
             let last = seen.entry(guest.serial).or_default();
-            // Before the look: what it does meanwhile is seen the next time.
+            // Read the CPU time first, so that concurrent changes are caught by the next poll.
             let ran_ns = process::processor_time_ns(guest.leader);
             if ran_ns.is_some() && ran_ns == last.ran_ns && !guest.shares_descriptors {
                 continue;
@@ -94,14 +96,14 @@ fn tell_names(shared: &Shared, guest: Guest, last: &mut Seen) -> Result<(), Call
         return Ok(());
     };
     let title = digest(&arguments);
-    // An empty one is that of a process on its way out.
+    // An empty command line means that the process is exiting.
     if title == guest.title || arguments.is_empty() {
         return Ok(());
     }
     let same = {
         let mut register = shared.guests.lock();
         let process = register.process_mut(pid);
-        // It may have executed a program since, which is told as such.
+        // The guest may have called `execve` since, which is reported separately.
         process
             .filter(|process| process.serial == guest.serial && process.title == guest.title)
             .map(|process| process.title = title)

@@ -1,4 +1,4 @@
-//! Homes that do not behave, against real sessions: each attack ends its own session with an error, and never otherwise.
+//! Misbehaving homes against real sessions. Each violation must end only its own session, with a clean error.
 
 mod common;
 
@@ -13,7 +13,7 @@ use afield_rpc::envelope::Envelope;
 
 use common::{answer, hello, session_in_this_process, spawn, start, welcome};
 
-/// The session's process, see [`common`].
+/// Entry point of the session process; see [`common`].
 #[test]
 fn session_process() {
     session_in_this_process();
@@ -49,7 +49,7 @@ impl Attacked {
         NodeClient::new(calls.remote(0))
     }
 
-    /// The link is closed, and the session ended with an error: not by a panic, nor by a signal.
+    /// Asserts that the link closes and the session exits with an error, not by a panic or signal.
     fn expect_end(mut self, what: &str) {
         let error = loop {
             if let Err(error) = self.reader.read_frame() {
@@ -67,7 +67,7 @@ impl Attacked {
 
 #[test]
 fn a_hostile_home_loses_its_session_and_no_more() {
-    // A well-behaved home's session, which must not notice.
+    // A well-behaved home's session, which must be unaffected.
     let mut other = Attacked::new();
 
     type Attack = fn(&Attacked);
@@ -150,7 +150,7 @@ fn a_hostile_home_loses_its_session_and_no_more() {
         attack(&attacked);
         attacked.expect_end(what);
     }
-    // A home that says nothing true about pids it does not have hurts nobody.
+    // Requests for pids that are not this home's guests are harmless.
     let node = other.node();
     for pid in [0, 1, 2, u32::MAX, i32::MAX as u32, std::process::id()] {
         node.kill(pid).unwrap();
@@ -164,10 +164,10 @@ fn a_hostile_home_loses_its_session_and_no_more() {
 }
 
 impl Attacked {
-    /// The session still does what it is for: with this home's empty tree, that a program is not found.
+    /// Asserts that the session still works: starting a program in this home's empty tree fails at `step`.
     fn expect_start_of(&mut self, step: &str) {
         let imports = [&NODE_INTERFACE];
-        // Numbers go on where the client above has left off.
+        // Call numbers continue from the previous client's.
         let calls = Endpoint::new(self.writer.clone(), &[], &imports, &self.welcome.interfaces).unwrap();
         let node = NodeClient::new(calls.remote(0));
         let mut started = node.begin_start(spawn()).unwrap();
@@ -213,7 +213,7 @@ fn an_announced_length_is_bounded() {
     assert_eq!(child.wait().unwrap().code(), Some(1));
 }
 
-/// Replies to the requests of a real kernel, damaged: the session goes on or ends, but it does not panic.
+/// Corrupted replies to a real kernel's FUSE requests may end the session, but must not cause a panic.
 #[test]
 fn damaged_file_replies() {
     let seconds = std::env::var("AFIELD_FUZZ_SECONDS")

@@ -1,4 +1,4 @@
-//! A session against a home that is nothing but this test: handshake, an empty world, refusals.
+//! Tests a session against a mock home: handshake, an empty sandbox and refusals.
 
 mod common;
 
@@ -17,7 +17,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use common::{answer, hello, session_in_this_process, spawn, start, welcome};
 
-/// The session's process, see [`common`].
+/// Entry point of the session process; see [`common`].
 #[test]
 fn session_process() {
     session_in_this_process();
@@ -34,7 +34,7 @@ fn an_empty_world_is_made_and_goes() {
     let calls = Endpoint::new(writer.clone(), &[], &[&NODE_INTERFACE], &welcome.interfaces).unwrap();
     let node = NodeClient::new(calls.remote(0));
     let mut start = node.begin_start(spawn()).unwrap();
-    // This home has a root directory and nothing in it.
+    // This home has only an empty root directory.
     let error = loop {
         let frame = reader.read_frame().unwrap();
         match frame.kind {
@@ -100,7 +100,7 @@ fn a_peer_that_sends_garbage_is_left() {
     drop(theirs);
     drop(ours);
     let (mut child, mut reader, writer) = start();
-    // A frame of a kind that no home begins with.
+    // A frame kind that is invalid as the first frame.
     writer.write_frame(Kind::FileReply, 3, &[b"noise"]).unwrap();
     assert!(matches!(
         reader.read_frame(),
@@ -110,7 +110,7 @@ fn a_peer_that_sends_garbage_is_left() {
     std::io::stderr().flush().unwrap();
 }
 
-/// A home with an empty root directory, which says of each name that there is none until further notice.
+/// A mock home with an empty root that answers every lookup with a non-expiring negative entry.
 struct Empty {
     reader: Reader,
     writer: Writer,
@@ -119,7 +119,8 @@ struct Empty {
 }
 
 impl Empty {
-    /// Starts a program that there is not. Whether its name is looked up here; `before` is done before that is answered.
+    /// Starts a nonexistent program and returns whether its lookup reached home. `before` runs before that
+    /// lookup is answered.
     fn is_asked_for(&mut self, program: &str, before: impl Fn(&Writer)) -> bool {
         self.pid += 1;
         let node = NodeClient::new(self.calls.remote(0));
@@ -160,7 +161,7 @@ impl Empty {
     }
 }
 
-/// That there is no such name, until further notice.
+/// Builds a lookup reply with a non-expiring negative entry.
 fn none(unique: u64) -> Vec<u8> {
     let reply = ReplyHeader {
         length: (size_of::<ReplyHeader>() + size_of::<EntryReply>()) as u32,
@@ -177,7 +178,7 @@ fn no_entry() -> EntryReply {
     }
 }
 
-/// Says that there is no such name before that is asked.
+/// Sends a prefetched negative lookup result for `name`.
 fn tell_early(writer: &Writer, name: &[u8]) {
     let question = prefetch::Question::Name {
         directory: ROOT_NODE,
@@ -193,8 +194,8 @@ fn tell_early(writer: &Writer, name: &[u8]) {
     writer.write_frame(Kind::Early, 0, &[&payload]).unwrap();
 }
 
-/// What home says ahead holds as of the moment when it says so. If it has to wait because the kernel is being told of a change, replies pass it, and
-/// guests may make what it says there is not.
+/// A prefetched answer is valid only as of its place in the stream. If it is queued behind an invalidation,
+/// replies overtake it, and a guest may create the name that it reports missing.
 #[test]
 fn early_answers_that_had_to_wait_are_not_believed() {
     let (mut child, mut reader, writer) = start();
@@ -211,7 +212,7 @@ fn early_answers_that_had_to_wait_are_not_believed() {
     };
     let nothing = |_: &Writer| {};
     assert!(home.is_asked_for("known", nothing));
-    // The kernel takes no news of names in a directory while it looks one up there.
+    // The kernel blocks entry invalidations in a directory while a lookup there is pending.
     let asked = home.is_asked_for("slow", |writer| {
         let mut news = Vec::new();
         let change = Change::Name {

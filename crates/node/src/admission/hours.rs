@@ -1,4 +1,4 @@
-//! Hours of the week.
+//! Weekly time windows in which a home is admitted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,12 +6,12 @@ use std::str::FromStr;
 const DAY_MINUTES: u16 = 24 * 60;
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
-/// A minute of the week, by a clock on the wall.
+/// A minute of the week in local time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
-    /// From 0, Monday.
+    /// Day of the week; 0 is Monday.
     pub day: u8,
-    /// Since midnight.
+    /// Minutes since midnight.
     pub minute: u16,
 }
 
@@ -22,21 +22,21 @@ impl fmt::Display for Moment {
     }
 }
 
-/// The same hours on some days: `[DAYS/]HH:MM-HH:MM`. If the end is not after the begin, it is on the next day. Days are
-/// single or spans of `mon` to `sun`, with `+` between them: `mon-fri+sun/18:00-08:00`.
+/// A time window on certain days: `[DAYS/]HH:MM-HH:MM`. An end that is not after the start falls on the next
+/// day. `DAYS` lists days or ranges of `mon` to `sun`, joined by `+`: `mon-fri+sun/18:00-08:00`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hours {
     text: String,
-    /// On which days they begin: bit 0 is Monday.
+    /// Bitmap of the days on which the window starts; bit 0 is Monday.
     days: u8,
-    /// Minute of the day.
+    /// Start of the window, in minutes since midnight.
     begin: u16,
-    /// How many.
+    /// Length of the window in minutes.
     minutes: u16,
 }
 
 impl Hours {
-    /// Whether a moment is one of them.
+    /// Returns whether `moment` falls within the window.
     pub fn include(&self, moment: Moment) -> bool {
         let begins_on = |day: u8| self.days & 1 << (day % 7) != 0;
         let today = moment.minute >= self.begin && moment.minute - self.begin < self.minutes;
@@ -93,7 +93,7 @@ fn days_of(text: &str) -> Option<u8> {
     Some(days)
 }
 
-/// `HH:MM`, up to 24:00.
+/// Parses `HH:MM`, up to 24:00, into minutes since midnight.
 fn minute_of(text: &str) -> Option<u16> {
     let (hours, minutes) = text.split_once(':')?;
     let number = |digits: &str| -> Option<u16> {

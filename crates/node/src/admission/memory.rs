@@ -1,5 +1,5 @@
-//! The memory of a home's guests: without a control group of its own, which an ordinary user's node does not have, no kernel bounds
-//! what several processes have together. So it is looked at, and the largest guest ended when it is too much.
+//! Enforces the memory limit of a home's guests. An unprivileged node has no cgroup to bound their total, so
+//! usage is polled and the largest guest is killed when the limit is exceeded.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,20 +11,20 @@ use tracing::{debug, warn};
 
 use crate::sys::signals;
 
-/// Between two looks, at most and at least. In that time a guest can take more than it may.
+/// Bounds of the polling interval. Guests can exceed the limit between polls.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Bytes of new memory in a second that no processor's guest uses up: the kernel clears them before.
+/// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
 const TAKEN_BYTES_PER_SECOND: u64 = 4 << 30;
 
-/// Longest time that a guest which has been ended is believed to give its memory back soon.
+/// How long a killed guest's memory is assumed to be about to be freed.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Looking takes at most this part of a processor's time.
+/// Polling uses at most 1/`LOOKING_PART` of one CPU.
 const LOOKING_PART: u32 = 20;
 
-/// Looks as long as the session lasts: the less room there is left, the sooner again.
+/// Enforces the memory limit for the life of the session, polling more often as usage approaches it.
 pub fn watch(shared: &Arc<Shared>, most_bytes: u64) {
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
     let mut ended = None;
@@ -35,13 +35,13 @@ pub fn watch(shared: &Arc<Shared>, most_bytes: u64) {
     }
 }
 
-/// How long guests on so many processors need at least to take so many bytes.
+/// Returns the polling interval: the minimum time in which guests on `cpus` CPUs could allocate `left_bytes`.
 fn pause(left_bytes: u64, cpus: u64) -> Duration {
     let seconds = left_bytes as f64 / (TAKEN_BYTES_PER_SECOND * cpus) as f64;
     Duration::from_secs_f64(seconds).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-/// Why a guest that has just come cannot stay: with it, all have too much.
+/// Returns the reason to refuse a newly arrived guest if it puts the total over the memory limit.
 pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
     let all: u64 = guests
         .leaders()
@@ -54,8 +54,8 @@ pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
     })
 }
 
-/// Ends the largest guest if all have too much. Gives how many bytes they may still take. What the one that was `ended` last has
-/// does not count any more: it needs a moment to give it back.
+/// Kills the largest guest if the total exceeds the limit, and returns the remaining headroom in bytes. The
+/// most recently killed guest (`ended`) is not counted while it releases its memory.
 fn look(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)>) -> u64 {
     let mut guests = shared.guests.leaders();
     if let Some((gone, when)) = ended
@@ -63,7 +63,7 @@ fn look(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)
     {
         guests.retain(|(_, leader)| leader != gone);
     }
-    // Quick to read, and never less than what counts.
+    // RSS is cheap to read and serves as an upper bound (except for swapped-out memory).
     let resident: u64 = guests.iter().map(|(_, leader)| resident_bytes(*leader)).sum();
     if resident <= most_bytes {
         return most_bytes - resident;
@@ -94,7 +94,7 @@ fn look(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)
     0
 }
 
-/// A process's share of memory that is not a file's, in memory or swapped out.
+/// Returns a process's proportional share (PSS) of anonymous and shared memory, resident or swapped.
 fn own_bytes(pid: i32) -> u64 {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")) else {
         return 0;

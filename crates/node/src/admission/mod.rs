@@ -1,21 +1,21 @@
-//! Whom a node admits, and to what: the file `authorized_homes`, in the manner of ssh's `authorized_keys`.
+//! Admission control: the `authorized_homes` file, modelled on ssh's `authorized_keys`.
 //!
-//! Each line is `[OPTIONS] FINGERPRINT [REMARK]`; empty lines and those that begin with `#` say nothing. Options stand
-//! without spaces, with commas between them:
+//! Each line is `[OPTIONS] FINGERPRINT [REMARK]`. Empty lines and lines that begin with `#` are ignored.
+//! Options are separated by commas, without spaces:
 //!
 //! | option | meaning |
 //! |---|---|
-//! | `cpus=N` | guests compute on no more than N CPUs at a time |
-//! | `memory=SIZE` | guests have no more than SIZE bytes of memory of their own together; `K`, `M`, `G` and `T` are powers of 1024 |
-//! | `guests=N` | no more than N guests (processes) at a time |
-//! | `priority=normal` | guests compete for CPUs with the machine's own programs, which come first otherwise |
-//! | `hours=[DAYS/]HH:MM-HH:MM` | sessions and guests begin only then, by the node's clock; several of these add up |
+//! | `cpus=N` | guests run on at most N CPUs |
+//! | `memory=SIZE` | limit on the guests' total non-file memory; `K`, `M`, `G` and `T` are powers of 1024 |
+//! | `guests=N` | at most N guests (processes) at a time |
+//! | `priority=normal` | guests compete for CPUs with local programs, which otherwise take precedence |
+//! | `hours=[DAYS/]HH:MM-HH:MM` | sessions and jobs start only in this window of the node's time; repeatable |
 //!
-//! The first line with a key counts. A line that makes no sense admits nobody.
+//! The first line for a key applies. If that line is invalid, the key is refused.
 //!
-//! Limits are kept by what an ordinary user can do: CPUs by affinity (`sched_setaffinity` of a guest is cut to what is lent), guests by a count
-//! in memory that all session processes share (a seat is taken before home is asked to fork), and memory by looking, the sooner again the less
-//! is left.
+//! The limits need no privileges. CPUs are limited by affinity (a guest's `sched_setaffinity` is masked to
+//! the assigned CPUs). Guests are counted in memory shared by all session processes (quota is reserved before
+//! home is asked to fork). Memory is polled, more often as usage nears the limit.
 
 mod hours;
 mod memory;
@@ -29,23 +29,23 @@ pub use afield_guests::quota::{Ledger, Quota, SESSIONS_MAX, Seat, too_many};
 pub use hours::{Hours, Moment};
 pub use memory::{refusal as refuse_memory, resident_bytes, watch as watch_memory};
 
-/// What a home may have of a node. The default is: all there is.
+/// Resource limits for one home on a node. The default is unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// CPUs.
+    /// Maximum number of CPUs.
     pub cpus: Option<u32>,
-    /// Bytes of memory of all its guests together.
+    /// Maximum total memory of the home's guests, in bytes.
     pub memory_bytes: Option<u64>,
-    /// Guests at a time.
+    /// Maximum number of concurrent guests.
     pub guests: Option<u32>,
-    /// Its guests compete for CPUs with the machine's own programs. Otherwise those come first.
+    /// Whether guests compete for CPUs with local programs, instead of running at idle priority.
     pub competes: bool,
-    /// When something may begin; empty: always.
+    /// Time windows in which sessions and jobs may start. Empty means always.
     pub hours: Vec<Hours>,
 }
 
 impl Limits {
-    /// Why nothing may begin now.
+    /// Returns a refusal message if `now` is outside the permitted hours.
     pub fn closed(&self, now: Moment) -> Option<String> {
         if self.hours.is_empty() || self.hours.iter().any(|hours| hours.include(now)) {
             return None;
@@ -58,23 +58,23 @@ impl Limits {
     }
 }
 
-/// A line that can be used.
+/// A valid line of `authorized_homes`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The home.
+    /// Fingerprint of the home's key.
     pub key: Fingerprint,
-    /// Its options, as they are written.
+    /// The options as written in the file.
     pub options: String,
-    /// What they mean.
+    /// The limits parsed from `options`.
     pub limits: Limits,
-    /// For people.
+    /// Free-form comment after the key.
     pub remark: String,
 }
 
-/// A line, or why it cannot be used.
+/// A line's number, its key if parsable, and its entry or parse error.
 type Line = (usize, Option<Fingerprint>, Result<Entry, String>);
 
-/// The file, as it was when it was read.
+/// A parsed snapshot of the `authorized_homes` file.
 #[derive(Debug, Clone)]
 pub struct AuthorizedHomes {
     path: PathBuf,
@@ -82,10 +82,10 @@ pub struct AuthorizedHomes {
 }
 
 impl AuthorizedHomes {
-    /// Reads the file. A missing one admits nobody.
+    /// Reads the `authorized_homes` file. A missing file admits no home.
     ///
     /// # Errors
-    /// It cannot be read, or others may write to it.
+    /// Fails if the file is unreadable, or writable by other users.
     pub fn load(path: &Path) -> Result<Self, FileError> {
         let text = match files::read(path, Others::Read) {
             Err(error) if error.is_missing() => String::new(),
@@ -94,7 +94,7 @@ impl AuthorizedHomes {
         Ok(Self::parse(path, &text))
     }
 
-    /// One that admits nobody.
+    /// Returns an empty list, which admits no home.
     pub fn none(path: &Path) -> Self {
         Self::parse(path, "")
     }
@@ -110,10 +110,10 @@ impl AuthorizedHomes {
         }
     }
 
-    /// What a home may have.
+    /// Returns the limits of the home with this key.
     ///
     /// # Errors
-    /// It is not admitted; the words are for its user.
+    /// Returns a message for the home's user if the key is not admitted.
     pub fn admit(&self, key: Fingerprint) -> Result<Limits, String> {
         match self.lines.iter().find(|(_, theirs, _)| *theirs == Some(key)) {
             Some((_, _, Ok(entry))) => Ok(entry.limits.clone()),
@@ -127,12 +127,12 @@ impl AuthorizedHomes {
         }
     }
 
-    /// All lines that can be used.
+    /// Iterates over the valid entries.
     pub fn homes(&self) -> impl Iterator<Item = &Entry> {
         self.lines.iter().filter_map(|(_, _, entry)| entry.as_ref().ok())
     }
 
-    /// Lines that cannot be used, and why.
+    /// Returns an error message for each invalid line.
     pub fn mistakes(&self) -> impl Iterator<Item = String> {
         self.lines.iter().filter_map(|(number, _, entry)| {
             let why = entry.as_ref().err()?;
@@ -141,7 +141,7 @@ impl AuthorizedHomes {
     }
 }
 
-/// What a line says: its key, if it has one, and the rest. `None` for a line that says nothing.
+/// Parses a line into its key, if any, and its entry. Returns `None` for blank lines and comments.
 fn line_of(line: &str) -> Option<(Option<Fingerprint>, Result<Entry, String>)> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
@@ -168,10 +168,10 @@ fn line_of(line: &str) -> Option<(Option<Fingerprint>, Result<Entry, String>)> {
     Some((Some(key), entry))
 }
 
-/// The meaning of options as they stand in a line.
+/// Parses the comma-separated options of an `authorized_homes` line.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Returns a message that describes the invalid option.
 pub fn limits_of(options: &str) -> Result<Limits, String> {
     let mut limits = Limits::default();
     for option in options.split(',').filter(|option| !option.is_empty()) {
@@ -228,10 +228,10 @@ fn bytes(value: &str) -> Result<u64, String> {
     if bytes == 0 { Err(wrong()) } else { Ok(bytes) }
 }
 
-/// Adds a home, at the end of the file. False if its key stands there already, with whatever options.
+/// Appends a home to the file. Returns false if its key is already listed, with any options.
 ///
 /// # Errors
-/// The file cannot be changed, or the options make no sense.
+/// Fails if the file cannot be updated or the options are invalid.
 pub fn add(path: &Path, options: &str, key: Fingerprint, remark: &str) -> Result<bool, FileError> {
     limits_of(options).map_err(|why| FileError::Content {
         path: path.to_owned(),
@@ -257,7 +257,7 @@ pub fn add(path: &Path, options: &str, key: Fingerprint, remark: &str) -> Result
     })
 }
 
-/// Removes all lines with this key or remark. Gives the keys that are admitted no more.
+/// Removes all lines whose key or remark equals `what`. Returns the removed keys.
 pub fn remove(path: &Path, what: &str) -> Result<Vec<Fingerprint>, FileError> {
     files::change(path, |text| {
         let mut gone = Vec::new();

@@ -61,7 +61,7 @@ fn a_line_that_makes_no_sense_admits_nobody() {
         assert_eq!(homes.mistakes().count(), 1);
         assert!(homes.admit(OTHER.parse().unwrap()).is_ok());
     }
-    // Not even if a later line would.
+    // A later valid line does not override an invalid one.
     assert!(parse(&format!("cpus=x {KEY}\n{KEY}")).admit(key()).is_err());
     assert!(
         parse("")
@@ -71,7 +71,7 @@ fn a_line_that_makes_no_sense_admits_nobody() {
     );
 }
 
-/// Whatever stands in the file, reading it ends, and admits only keys that stand in it.
+/// Parsing arbitrary text terminates and admits only keys that appear in it.
 #[test]
 fn any_text_is_read() {
     let words = [

@@ -1,4 +1,5 @@
-//! The target of a move: makes a process with the guest's pid and descriptors, and fills it.
+//! The target side of a move: creates a process with the guest's pid and descriptors, and restores the guest
+//! into it.
 
 use std::ffi::CString;
 use std::sync::mpsc::{Receiver, channel};
@@ -21,10 +22,10 @@ use crate::sys::credentials;
 use crate::sys::inodes::fuse_node;
 use crate::trace::Order;
 
-/// Longest wait for its process. It opens the files that it has mapped, and those are far away.
+/// Timeout for starting the target process, which must open its mapped files over the link.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The whole arrival. `precopy`: only the guest's memory comes at first.
+/// Runs all steps of an incoming move. With `precopy`, only the guest's memory arrives at first.
 pub(super) fn arrive(
     moves: &Moves,
     (guest, precopy): (MovedGuest, bool),
@@ -32,7 +33,7 @@ pub(super) fn arrive(
     answer: Answer<Result<(), String>>,
 ) {
     let (doors, pid) = (&moves.doors, guest.spawn.pid);
-    // Its memory comes in large frames.
+    // Guest memory arrives in large frames.
     afield_link::sys::keep_freed_memory();
     let attributes = afield_sharing::pending_attributes(&guest.spawn.descriptors);
     let begun = match precopy {
@@ -68,7 +69,7 @@ pub(super) fn arrive(
                 reply(answer, &renewed.map_err(|refusal| refusal.to_string()));
             }
             Step::Complete(answer) => {
-                // The guest is still whole where it was: too much memory need not cost its life.
+                // Refuse now, while the guest is still intact at the source, instead of killing it later.
                 let refusal = moves
                     .memory_bytes
                     .and_then(|most| refuse_memory(&doors.mount.guests, most));
@@ -103,7 +104,7 @@ pub(super) fn arrive(
     }
 }
 
-/// Reads an image that has so many files mapped.
+/// Decodes an image and checks that it has exactly `mapped` files other than shared memory.
 pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     let image = Image::decode(image).map_err(|error| Refusal::new(format!("its image: {error}")))?;
     match image.files.iter().filter(|file| !file.memory).count() == mapped {
@@ -112,7 +113,7 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     }
 }
 
-/// Waits for a process that the spawner makes, and has this thread write its memory.
+/// Has the spawner create the target process, waits for it, and prepares this thread to write its memory.
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
     let doors = &moves.doors;
     // The copy of an earlier move has been killed, but may still have the pid.
@@ -139,7 +140,7 @@ pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> 
     Ok(())
 }
 
-/// Makes its process, up to where its memory can be written.
+/// Creates the target process and its mappings, ready to receive pages.
 fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refusal> {
     let doors = &moves.doors;
     let MovedGuest {
@@ -156,7 +157,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     let pid = spawn.pid;
     let image = decode(&image, mapped.len())?;
     spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
-    // What it has mapped it opens above all that it has open.
+    // Mapped files are opened at numbers above the guest's own descriptors.
     let highest = spawn.descriptors.iter().map(|descriptor| descriptor.number).max();
     let first = highest.map_or(3, |number| number.saturating_add(1).max(3));
     let writable = sharing::writable(&mapped);
@@ -186,7 +187,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         .map_err(Refusal::new)
 }
 
-/// Takes note of the files that a guest has open under these numbers, and may have locked.
+/// Records that the files behind the guest's descriptors `locked` may be locked.
 pub(super) fn note_locks(doors: &Doors, pid: u32, locked: &[u32]) {
     let Some(leader) = doors.mount.guests.leader_of(pid) else {
         return;
@@ -199,7 +200,7 @@ pub(super) fn note_locks(doors: &Doors, pid: u32, locked: &[u32]) {
     }
 }
 
-/// Takes note of what the guest is and has.
+/// Restores the session's bookkeeping for an arriving guest.
 pub(super) fn note(doors: &Doors, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
     if let Some(process) = doors.mount.guests.lock().process_mut(pid) {
         process.of_children = OfChildren {

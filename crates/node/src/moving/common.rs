@@ -1,5 +1,5 @@
-//! Descriptors that a guest shares with others, files without a name, and locked files become home's before the guest leaves: whoever has
-//! them keeps them, wherever he is.
+//! Converts shared descriptors, unlinked files and locked files into home objects before a guest leaves, so
+//! that every holder can keep using them from any machine.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -23,10 +23,10 @@ use crate::trace::{ForcedCall, Order, Task, Waiting};
 /// The beginning of a memfd's name in `/proc/PID/fd`.
 pub(super) const MEMFD: &[u8] = b"/memfd:";
 
-/// Longest time in which all of it becomes home's.
+/// Timeout for converting a guest's shared descriptors into home objects.
 const GIVE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Has home make the same, and all guests that have it get that.
+/// Recreates a guest's shared objects at home and replaces the descriptors in all guests that hold them.
 pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Result<(), Refusal> {
     // With one table, every descriptor would count as shared.
     if doors
@@ -43,14 +43,14 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
     }
     doors.tracer.run(move |tracer| tracer.check_movable(pid))??;
     let waiting = have_wait(doors, pid)?;
-    // It ran until now, and may have closed some of that.
+    // Search again: the guest was running and may have closed some descriptors.
     let common = find(doors, (pid, leader));
     if common == Common::default() {
         let _ = waiting.listener.answer(waiting.notification, Answer::Result(0));
         return Ok(());
     }
     let (sender, given) = channel();
-    // Who asked may have given up.
+    // The receiver may have timed out.
     let then = move |result| drop(sender.send(result));
     give_home(doors, (pid, waiting), common, Box::new(then));
     match given.recv_timeout(GIVE_TIME_MAX) {
@@ -64,16 +64,17 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
         Err(RecvTimeoutError::Timeout) => Err(Refusal::temporary(
             "home did not accept the objects that it shares with another process",
         )),
-        // Its threads have more to do for that, and nobody is told: the next turn comes after it.
+        // The conversion continues in the guest's threads without reporting back. The next `take_turn` waits
+        // for it.
         Err(RecvTimeoutError::Disconnected) => Ok(()),
     }
 }
 
-/// Has a thread of a guest wait, so that the guest can be given descriptors.
+/// Blocks one thread of a guest in a seccomp notification, through which descriptors can be installed.
 fn have_wait(doors: &Arc<Doors>, pid: u32) -> Result<Waiting, Refusal> {
     let turn = take_turn(doors, STILL_TIME_MAX)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
-    // Calls that wait at home are made again.
+    // Calls that are blocked at home are interrupted and restarted.
     doors.mount.guests.lock().set_departing(pid, true);
     let waiting = keep_still(&turn, pid).and_then(|()| {
         let until = Instant::now() + STILL_TIME_MAX;
@@ -95,11 +96,11 @@ fn have_wait(doors: &Arc<Doors>, pid: u32) -> Result<Waiting, Refusal> {
     waiting
 }
 
-/// The same for one that is still. `None`: none of its threads can now.
+/// Injects a notifying call into a paused guest. Returns `None` if none of its threads can make one now.
 fn force(doors: &Doors, pid: u32) -> Result<Option<Waiting>, Refusal> {
     let (sender, forced) = channel();
     let then = move |waiting: Vec<Waiting>| {
-        // Nobody wants it any more: it goes on.
+        // The requester has timed out, so release the thread.
         for unwanted in sender.send(waiting).err().into_iter().flat_map(|unsent| unsent.0) {
             let _ = unwanted.listener.answer(unwanted.notification, Answer::Result(0));
         }
@@ -113,10 +114,10 @@ fn force(doors: &Doors, pid: u32) -> Result<Option<Waiting>, Refusal> {
     Ok(waiting.into_iter().next())
 }
 
-/// What a guest has that others have as well.
+/// Finds the descriptors of a guest that are shared with other guests, unlinked or locked.
 fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
     let mut common = Common::default();
-    // Of home's tree, by node; and the node's own, by name.
+    // Home's files by inode ID, and node-local objects by link target.
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut own: Vec<(u32, Vec<u8>)> = Vec::new();
     let guest = Apart { doors, leader };
@@ -155,7 +156,7 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
         for (number, link) in descriptors_of(thread) {
             let same = |mine: u32| same_open_file((leader, mine), (thread, number));
             if Kind::of(&link).is_some() {
-                // The kernel has one name for all counters.
+                // All eventfds have the same link target, so compare the open files.
                 let found = own
                     .iter()
                     .find(|(mine, name)| *name == link && (!link.starts_with(b"anon_inode:") || same(*mine)));
@@ -193,12 +194,12 @@ pub(super) fn leaves_behind(doors: &Doors, (pid, leader): (u32, i32)) -> impl Fn
     move |number| deferred.contains(&number) || executes && look_up(leader, number).is_some_and(is_closed)
 }
 
-/// The numbers and names of a process's descriptors.
+/// Lists a process's descriptor numbers with their link targets.
 pub(super) fn descriptors_of(leader: i32) -> impl Iterator<Item = (u32, Vec<u8>)> {
     open_files::links(leader).into_iter().flatten()
 }
 
-/// What the file service knows an open file as, if it is of home's tree.
+/// Returns the FUSE inode ID of a descriptor if it refers to one of home's files.
 pub(super) fn node_of(doors: &Doors, leader: i32, number: u32) -> Option<u64> {
     let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
     let (mount, node) = fuse_node(&path)?;

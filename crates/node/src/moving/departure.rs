@@ -1,4 +1,4 @@
-//! The source of a move: stops a guest, captures it, and ends it when it runs elsewhere.
+//! The source side of a move: stops and captures a guest, and kills the local copy once it runs elsewhere.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -21,14 +21,15 @@ use crate::guests::status::limits_of;
 use crate::sys::credentials;
 use crate::trace::NotStill;
 
-/// For how long its threads are waited for.
+/// Timeout for a guest's threads to stop.
 pub(super) const STILL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long between two looks whether all are stopped: first, and at most.
+/// Initial and maximum polling interval while waiting for threads to stop.
 pub(super) const LOOK_FIRST: Duration = Duration::from_micros(100);
 pub(super) const LOOK_MAX: Duration = Duration::from_millis(10);
 
-/// The whole departure. Most of its memory has been sent already if there is a `precopy`, which is given back if the guest cannot leave for the moment.
+/// Runs all steps of an outgoing move. With `precopy`, most memory has already been sent; the tracker is
+/// returned if the guest is temporarily unable to leave.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,
@@ -36,7 +37,7 @@ pub(super) fn depart(
     steps: &Receiver<Step>,
     answer: Answer<Result<MovedGuest, Refusal>>,
 ) -> Option<Tracking> {
-    // Its memory goes in large frames.
+    // Guest memory is sent in large frames.
     afield_link::sys::keep_freed_memory();
     let (mut pages, image, given) = match leave(moves, pid, &mut precopy) {
         Ok((guest, pages, image)) => {
@@ -52,7 +53,7 @@ pub(super) fn depart(
         }
     };
     let mut piece = Vec::new();
-    // Until home forgets it, because its deputy is gone.
+    // The channel closes if home kills the guest because its deputy is gone.
     for step in steps {
         match step {
             Step::Pages(answer) => reply(answer, &send(&moves.doors, pid, &mut pages, &mut piece)),
@@ -74,7 +75,7 @@ pub(super) fn depart(
     None
 }
 
-/// Sends the next piece of a guest's memory; its length, or 0 if that was all.
+/// Sends the next chunk of a guest's memory. Returns its length, or 0 at the end.
 pub(super) fn send(doors: &Doors, pid: u32, pages: &mut Pages, piece: &mut Vec<u8>) -> Result<u32, String> {
     let there = pages.next(PIECE_BYTES_MAX, piece);
     if !there.map_err(|error| format!("reading its memory: {}", Refusal::from(error)))? {
@@ -85,7 +86,7 @@ pub(super) fn send(doors: &Doors, pid: u32, pages: &mut Pages, piece: &mut Vec<u
     Ok(piece.len() as u32)
 }
 
-/// It goes on here.
+/// Resumes a stopped guest on this node.
 pub(super) fn stay(moves: &Moves, pid: u32) {
     let doors = &moves.doors;
     doors.mount.guests.lock().set_departing(pid, false);
@@ -96,7 +97,8 @@ pub(super) fn stay(moves: &Moves, pid: u32) {
     moves.hurry(pid, false);
 }
 
-/// It runs elsewhere. What is left here closes its files; home knows that these are not the deputy's any more.
+/// Kills the local copy of a guest that now runs elsewhere. Home knows that the resulting closes do not apply
+/// to the deputy.
 fn end(doors: &Doors, pid: u32) {
     sharing::disown_mutexes(&doors.mount.guests, pid);
     if let Err(refusal) = doors.tracer.run(move |tracer| tracer.end_copy(pid)) {
@@ -104,7 +106,7 @@ fn end(doors: &Doors, pid: u32) {
     }
 }
 
-/// What the register knows of a guest that is moved.
+/// The registry data of a guest that is being moved.
 #[derive(Debug, Clone)]
 pub(super) struct Registered {
     pub pid: u32,
@@ -131,7 +133,7 @@ impl Registered {
         })
     }
 
-    /// Puts together what another node has to know.
+    /// Builds the description of the guest that is sent to the target.
     pub(super) fn describe(&self, doors: &Doors, image: &Image, open: Table) -> Result<MovedGuest, Refusal> {
         let files = image.files.iter().filter(|file| !file.memory);
         let mapped = files.map(|file| sharing::mapped_file(doors, file));
@@ -158,7 +160,7 @@ impl Registered {
             closed_on_execve: open.closed_on_execve,
             mapped: mapped.collect(),
             sharers: Vec::new(),
-            // Home knows.
+            // Filled in by home.
             locked: Vec::new(),
             of_children: self.of_children,
             death_signal: self.death_signal,
@@ -168,7 +170,7 @@ impl Registered {
     }
 }
 
-/// Stops a guest and looks at it.
+/// Stops a guest and captures its state.
 fn leave(
     moves: &Moves,
     pid: u32,
@@ -178,7 +180,7 @@ fn leave(
     let guest = Registered::look(doors, pid)?;
     let leader = guest.leader;
     moves.hurry(pid, true);
-    // Who waits for children does so at home from now on: for his own, and for this one.
+    // From now on, home handles `wait` calls both by this guest and by its parent.
     waits::leave(doors, pid);
     let parent = doors.families.lock().parent_of(pid);
     if let Some(parent) = parent {
@@ -186,14 +188,14 @@ fn leave(
     }
     circuits::moving::depart(doors, leader)?;
     common::become_homes(doors, (pid, leader))?;
-    // Nobody else has guests kept still or exchanges descriptors until it has been looked at.
+    // Exclude other operations that pause guests or replace descriptors until the capture is done.
     let turn = take_turn(doors, STILL_TIME_MAX)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     let sleepers = Arc::new(Sleepers::sample(leader));
     keep_still(&turn, pid)?;
     let mut image = capture(doors, pid, &sleepers)?;
     sharing::check_address_space(&doors.mount.guests, (pid, leader))?;
-    // What it has stored into files of home's is there before anybody hears of it elsewhere; and what it has closed.
+    // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
     if doors.mount.files.mapped.is_active() {
         mapped::flush(&doors.mount, None);
     }
@@ -212,7 +214,7 @@ fn leave(
     Ok((described, pages, image))
 }
 
-/// Has all threads of a guest stop, or wait at home.
+/// Waits until every thread of a guest is stopped or blocked in a call at home.
 pub(super) fn keep_still(turn: &Turn, pid: u32) -> Result<(), Refusal> {
     match turn.keep_still(pid, STILL_TIME_MAX) {
         true => Ok(()),
@@ -220,8 +222,8 @@ pub(super) fn keep_still(turn: &Turn, pid: u32) -> Result<(), Refusal> {
     }
 }
 
-/// Looks at a guest as soon as no thread is in the middle of something. Those that wait at home are interrupted there; what came of their calls is theirs, and
-/// what has not been done is done again.
+/// Captures a guest as soon as all its threads are at a safe point. Calls blocked at home are interrupted:
+/// completed ones keep their results, and the others are restarted.
 pub(super) fn capture(doors: &Doors, pid: u32, sleepers: &Arc<Sleepers>) -> Result<Image, Refusal> {
     let until = Instant::now() + STILL_TIME_MAX;
     let mut pause = LOOK_FIRST;
@@ -239,7 +241,7 @@ pub(super) fn capture(doors: &Doors, pid: u32, sleepers: &Arc<Sleepers>) -> Resu
     }
 }
 
-/// What `/proc/TID/status` says that is not in the image.
+/// Fields of `/proc/TID/status` that the image does not contain.
 struct Status {
     umask: u32,
 }

@@ -1,7 +1,8 @@
-//! A guest's table of descriptors, in a form from which another node makes the same.
+//! Describes a guest's descriptor table so that another node can recreate it.
 //!
-//! Home objects keep their handles, since the deputy that has them stays. Files of home's tree are opened anew, where home says that they are. What is the node's own
-//! is made anew there if nobody else has it, and is otherwise a reason not to leave.
+//! Home objects keep their handles, since the deputy that owns them does not move. Home's files are reopened
+//! at the paths that home supplies. Node-local objects are recreated if no other guest holds them; otherwise
+//! the move is refused.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -26,14 +27,14 @@ use crate::sys::inodes::fuse_node;
 use crate::sys::seccomp::descriptor_of;
 use crate::world::mounts::OWN_DEVICES;
 
-/// A guest's table of descriptors.
+/// A portable description of a guest's descriptor table.
 #[derive(Debug, Default)]
 pub struct Table {
     pub descriptors: Vec<Descriptor>,
     pub closed_on_execve: Vec<u32>,
 }
 
-/// A descriptor of something of the node's own.
+/// A descriptor for a node-local object such as a pipe.
 struct Own {
     number: u32,
     link: Vec<u8>,
@@ -41,7 +42,7 @@ struct Own {
     writes: bool,
 }
 
-/// What a guest has open whose offset home keeps.
+/// Lists a guest's descriptors whose file offset is maintained at home.
 pub fn with_offsets_at_home(doors: &Doors, leader: i32) -> Vec<Descriptor> {
     let open = descriptors_of(leader).filter_map(|(number, _)| {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
@@ -58,14 +59,14 @@ pub fn with_offsets_at_home(doors: &Doors, leader: i32) -> Vec<Descriptor> {
     open.collect()
 }
 
-/// What a guest, which is stopped, has open.
+/// Describes the descriptor table of a stopped guest.
 pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Result<Table, Refusal> {
     open_files::check_table(leader, doors.mount.guests.leaders())?;
     let mut numbers = open_files::numbers_in(&format!("/proc/{leader}/fd"))?;
     let leaves = leaves_behind(doors, (pid, leader));
     numbers.retain(|number| !leaves(*number));
     let mut table = Table::default();
-    // What has one offset, or is one end, in common goes on having it: by node, or by name.
+    // Descriptors that share an open file must still do so afterwards. Group them by inode ID or link target.
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut own: Vec<Own> = Vec::new();
     let mut positioned: HashMap<u64, Vec<u32>> = HashMap::new();
@@ -179,13 +180,13 @@ impl Table {
         }
     }
 
-    /// What the guest has alone is made anew.
+    /// Adds the node-local objects, which the target recreates. Fails if another guest holds any of them.
     fn add_own(&mut self, guest: Apart<'_>, pid: u32, all: &[Own], image: &mut Image) -> Result<(), Refusal> {
         let promoted = all
             .iter()
             .filter(|own| matches!(own.kind, Kind::Pipe | Kind::Pair | Kind::Counter));
         let mut things: Vec<(u32, Vec<u8>)> = promoted.map(|own| (own.number, own.link.clone())).collect();
-        // The other ends of pairs are things of their own.
+        // The peer of a socket pair is a separate inode and must be checked too.
         let mut pairs = HashMap::new();
         for socket in all.iter().filter(|own| own.kind == Kind::Pair) {
             let ends = guest.ends_of(&socket.link);
@@ -196,7 +197,7 @@ impl Table {
             pairs.insert(socket.number, (ends, links));
         }
         if let Some((number, other)) = guest.other_holder(pid, &things) {
-            // As a rule that one was made a moment ago, and closes it when it executes a program.
+            // Usually the other process was just forked and will close the descriptor on `execve`.
             return Err(Refusal::temporary(format!(
                 "its descriptor {number} refers to a node-local object shared with process {other}"
             )));
@@ -231,7 +232,7 @@ impl Table {
                 self.add(own.number, Inherited::Watches { flags, watched }, &file);
                 continue;
             }
-            // The ends that the guest has, and which of them this is.
+            // Find the ends that the guest holds, and which end this descriptor is.
             let (sockets, ends, end) = match own.kind {
                 Kind::Pipe => {
                     let end =
@@ -324,12 +325,12 @@ fn kernel_file(
     }
 }
 
-/// The first descriptor that is such a one.
+/// Returns the number of the first descriptor that matches `is_such`.
 fn same_kind(all: &[Own], is_such: impl Fn(&&Own) -> bool) -> Option<u32> {
     all.iter().find(is_such).map(|own| own.number)
 }
 
-/// A device that every node has.
+/// Describes a descriptor for a device that every node has, such as `/dev/null`.
 fn device(place: &str, flags: u32) -> Option<Inherited> {
     let status = rustix::fs::stat(place).ok()?;
     if FileType::from_raw_mode(status.st_mode) != FileType::CharacterDevice
@@ -351,7 +352,7 @@ fn device(place: &str, flags: u32) -> Option<Inherited> {
     })
 }
 
-/// Whether nobody else has the open files, whose offsets the node keeps.
+/// Checks that no other guest shares these open files, whose offsets are maintained on the node.
 fn alone(guests: &Guests, pid: u32, leader: i32, files: &HashMap<u64, Vec<u32>>) -> Result<(), Refusal> {
     for (other, thread) in guests.leaders() {
         if other == pid || files.is_empty() {

@@ -28,35 +28,35 @@ use crate::spawner::Task;
 use crate::sys::process;
 pub use sharing::sharers;
 
-/// What home asks of a guest's thread.
+/// A step of a move, requested by home and executed by the guest's worker thread.
 #[derive(Debug)]
 pub enum Step {
-    /// The next round of what it has written, which goes ahead.
+    /// Source: start the next pre-copy round.
     Round(Answer<Result<(), String>>),
-    /// Its memory has gone ahead: it follows.
+    /// Source: end the pre-copy, then stop and capture the guest.
     Depart(Answer<Result<MovedGuest, Refusal>>),
     /// Its whole group is stopped.
     Shared(Vec<u32>, Answer<Result<SharedDescriptors, Refusal>>),
-    /// The next piece of its memory.
+    /// Source: send the next chunk of guest memory.
     Pages(Answer<Result<u32, String>>),
-    /// It goes on here.
+    /// Source: abort the move and resume the guest here.
     Stay,
-    /// It is somewhere else.
+    /// Source: the guest runs elsewhere, so kill the local copy.
     Departed,
-    /// A piece of its memory.
+    /// Target: write a chunk of guest memory.
     Fill(Vec<u8>),
-    /// The pieces before this one are in their places.
+    /// Target: reply once all earlier chunks are written.
     Filled(Answer<Result<(), String>>),
-    /// It comes itself, after its memory.
+    /// Target: apply the guest's final state to the pre-copied process.
     Renew(Box<MovedGuest>, Answer<Result<(), String>>),
-    /// That was all.
+    /// Target: all memory has been sent, so finish the restore.
     Complete(Answer<Result<(), String>>),
-    /// It is here from now on.
+    /// Target: resume the guest here.
     Run,
 }
 
 impl Step {
-    /// Answers, where somebody waits for that, that this is not the time for it.
+    /// Rejects a step that is invalid in the current phase, replying with `why` if it expects a reply.
     fn refuse(self, why: &str) {
         match self {
             Self::Depart(answer) => reply(answer, &Err(why.into())),
@@ -70,18 +70,19 @@ impl Step {
     }
 }
 
-/// Most steps that wait for a guest's thread: home sends no more than [`PIECES_MAX`] pieces without an answer, and little besides.
+/// Capacity of a move worker's queue. Home sends at most [`PIECES_MAX`] unacknowledged chunks, and few other
+/// steps.
 const STEPS_MAX: usize = 4 * PIECES_MAX;
 
 /// The guests of a session that are being moved.
 #[derive(Debug)]
 pub struct Moves {
     doors: Arc<Doors>,
-    /// Makes the processes of those that come.
+    /// Channel to the spawner, which creates the processes of arriving guests.
     spawner: Sender<Task>,
-    /// Guests compete for CPUs with the machine's own programs.
+    /// Whether guests run at normal instead of idle priority.
     compete: bool,
-    /// All guests together may have so much memory.
+    /// Limit on the total memory of all guests.
     memory_bytes: Option<u64>,
     state: Mutex<State>,
 }
@@ -104,7 +105,7 @@ struct Worker {
 }
 
 impl Moves {
-    /// Those of a session, whose spawner this leads to.
+    /// Creates a session's move state.
     pub fn new(doors: Arc<Doors>, spawner: Sender<Task>, compete: bool, memory_bytes: Option<u64>) -> Self {
         Self {
             doors,
@@ -119,7 +120,7 @@ impl Moves {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A guest's thread has ended.
+    /// Unregisters an exited move worker, unless a newer one has replaced it.
     fn leave(&self, pid: u32, number: u64) {
         let mut state = self.lock();
         state.arriving.remove(&pid);
@@ -145,7 +146,7 @@ impl Moves {
         }
     }
 
-    /// Has a guest's thread do something. Gives it back if there is none, or it has too much to do.
+    /// Queues a step for a guest's move worker. Returns the step if there is no worker or its queue is full.
     fn give(&self, pid: u32, step: Step) -> Result<(), TrySendError<Step>> {
         match self
             .lock()
@@ -158,21 +159,21 @@ impl Moves {
         }
     }
 
-    /// Home wants a step of a move. For the link's reader.
+    /// Dispatches a move step from home. Called by the link reader.
     pub fn step(&self, pid: u32, step: Step) {
         let (TrySendError::Full(step) | TrySendError::Disconnected(step)) = match self.give(pid, step) {
             Ok(()) => return,
             Err(unsent) => unsent,
         };
-        // An answer is not for this thread to write.
+        // The link reader must not write to the link, so reply from another thread.
         let refuse = move |_: &Arc<Doors>| step.refuse(&format!("process {pid} is not being moved"));
         self.doors.with_memory(Box::new(refuse));
     }
 
-    /// Home sends pages of a guest that comes. For the link's reader.
+    /// Queues a memory chunk for an arriving guest. Called by the link reader.
     ///
     /// # Errors
-    /// It is more than home may send.
+    /// Fails if the chunk is too large or home has exceeded its send window.
     pub fn fill(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let bytes = piece.len();
         let given = match u32::try_from(pid) {
@@ -180,7 +181,7 @@ impl Moves {
             _ => Err(TrySendError::Full(Step::Fill(piece))),
         };
         match given {
-            // It has been given up meanwhile.
+            // A disconnected queue means that the move was aborted.
             Ok(()) | Err(TrySendError::Disconnected(_)) => Ok(()),
             Err(TrySendError::Full(_)) => Err(SessionError::Violation(format!(
                 "no buffer space for {bytes} bytes of a guest's memory"
@@ -188,21 +189,22 @@ impl Moves {
         }
     }
 
-    /// Home wants a guest to be ready to leave. For the link's reader.
+    /// Starts an outgoing move without pre-copy. Called by the link reader.
     pub fn depart(self: &Arc<Self>, pid: u32, answer: Answer<Result<MovedGuest, Refusal>>) {
         self.begin(pid, answer, move |moves, steps, answer| {
             departure::depart(moves, pid, None, &steps, answer);
         });
     }
 
-    /// Home wants a guest's memory to go ahead. For the link's reader.
+    /// Starts pre-copying a guest's memory. Called by the link reader.
     pub fn precopy(self: &Arc<Self>, pid: u32, answer: Answer<Result<(MovedGuest, u64), Refusal>>) {
         self.begin(pid, answer, move |moves, steps, answer| {
             precopy::send(moves, pid, &steps, answer);
         });
     }
 
-    /// Home sends a guest, or only what its memory needs, for a `precopy`. For the link's reader.
+    /// Starts an incoming move; with `precopy`, only the address space is set up at first. Called by the link
+    /// reader.
     pub fn arrive(
         self: &Arc<Self>,
         (guest, precopy): (MovedGuest, bool),
@@ -243,14 +245,14 @@ impl Moves {
             drop(alive);
         });
         if let Err(error) = started {
-            // To let go of an answer says that there is none.
+            // Dropping the `Answer` reports the failure to home.
             debug!("moving {pid}: {error}");
             self.leave(pid, number);
         }
     }
 
-    /// Has a guest's threads get CPUs like those of the node's owner, or again only what these leave: while one is looked at or made, it has
-    /// calls to make, and everybody waits for that.
+    /// Switches a guest's threads between normal and idle priority. During capture and restore they execute
+    /// injected calls, which hold up the tracer and the move.
     fn hurry(&self, pid: u32, hurries: bool) {
         let leader = self.doors.mount.guests.leader_of(pid);
         let Some(leader) = leader.filter(|_| !self.compete) else {

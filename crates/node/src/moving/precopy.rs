@@ -1,4 +1,5 @@
-//! Pre-copy on the source: sends a guest's memory in rounds while the guest runs, so that it is stopped only for what it has written last.
+//! Pre-copy on the source: sends a guest's memory in rounds while it runs, so that it is paused only for the
+//! pages it dirtied last.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -13,7 +14,7 @@ use super::descriptors::{self, Table};
 use super::{Moves, Refusal, Step, common, reply};
 use crate::door::sockets::promotion::take_turn;
 
-/// Sends it as home asks for it, until the guest [follows](departure).
+/// Sends a running guest's memory as home requests it, until the guest [departs](departure).
 pub(super) fn send(
     moves: &Moves,
     pid: u32,
@@ -56,7 +57,7 @@ pub(super) fn send(
     }
 }
 
-/// Stops a guest for a moment, looks at it, and has the kernel note from then on what it writes. Also gives for how many nanoseconds it stood still.
+/// Briefly stops a guest to capture it and start dirty-page tracking. Also returns the pause in nanoseconds.
 fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal> {
     let doors = &moves.doors;
     let guest = Registered::look(doors, pid)?;

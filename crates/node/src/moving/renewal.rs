@@ -1,7 +1,8 @@
-//! Pre-copy on the target: a process is made while its guest still runs elsewhere, and gets its memory. When the guest comes, the process
-//! gets the rest.
+//! Pre-copy on the target: a process is created and filled with memory while the guest still runs elsewhere,
+//! and receives the remaining state at the end.
 //!
-//! It is the guest's from the start: its pid, its working directory and its filter. If one of these has changed when the guest comes, that needs another process.
+//! The process has the guest's pid, working directory and seccomp filter from the start. If any of these has
+//! changed by the end, a new process is needed.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -17,25 +18,27 @@ use crate::door::circuits;
 use crate::spawner::{Furnishing, Prepared, Task};
 use crate::trace::Renewal;
 
-/// The highest number from which on the process has what it has mapped. What the guest has open is below.
+/// Upper bound on the first descriptor number used for mapped files. The guest's own descriptors lie below
+/// that number.
 const FIRST_MAX: u64 = 8192;
 
-/// Longest wait for what the guest has open. Much of it may be far away.
+/// Timeout for reopening the guest's descriptors, which may need many round trips to home.
 const FURNISH_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A process that was made ahead of its guest.
+/// The target process of a pre-copy.
 pub(super) struct Precopy {
-    /// As the guest was then.
+    /// The guest's attributes when the pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
-    /// The first number of those that are the process's own.
+    /// First descriptor number reserved for mapped files and the channel.
     first: u32,
-    /// Where it gets descriptors, and the number of its end.
+    /// The session's end of the socket on which the process receives descriptors. `number` is the process's
+    /// end.
     channel: OwnedFd,
     number: u32,
 }
 
-/// Makes the process, up to where its memory can be written.
+/// Creates the pre-copy target process and its mappings, ready to receive pages.
 pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy), Refusal> {
     let doors = &moves.doors;
     let MovedGuest {
@@ -53,7 +56,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     }
     let open = std::mem::take(&mut spawn.descriptors);
     let seekable: Vec<u32> = open.iter().map(|descriptor| descriptor.number).collect();
-    // The guest has nothing above its limit, or hardly.
+    // A guest rarely has descriptors above its `RLIMIT_NOFILE`.
     let limit = spawn
         .limits
         .get(libc::RLIMIT_NOFILE as usize)
@@ -96,7 +99,8 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
 }
 
 impl Precopy {
-    /// The process becomes the guest, but for the pages that are still to come. After an error it is of no use any more.
+    /// Applies the guest's final state, except for the remaining pages. After an error the process is
+    /// unusable.
     pub(super) fn renew(
         self,
         moves: &Moves,
@@ -119,7 +123,7 @@ impl Precopy {
         self.refuse_changes(&spawn)?;
         let image = arrival::decode(&image, mapped.len())?;
         let writable = sharing::writable(&mapped);
-        // What it has mapped since is opened with what it has open.
+        // Files mapped since the pre-copy started are opened along with the guest's descriptors.
         let mut descriptors = spawn.descriptors;
         let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
         let mut number = highest.map_or(3, |number| number.saturating_add(1).max(3));
@@ -171,7 +175,7 @@ impl Precopy {
         renewed.map_err(Refusal::new)
     }
 
-    /// What the process cannot change any more has to be as it was.
+    /// Fails if the guest has changed an attribute that was fixed when the target process was created.
     fn refuse_changes(&self, now: &Spawn) -> Result<(), Refusal> {
         let then = &self.spawn;
         let changed = |what: &str| Err(Refusal::new(format!("it has changed {what} meanwhile")));

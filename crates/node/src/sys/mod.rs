@@ -1,4 +1,4 @@
-//! What only the daemon needs of its kernel that no library wraps. The rest is [`afield_guests::sys`].
+//! Kernel interfaces that only the daemon needs and no library wraps. The rest are in [`afield_guests::sys`].
 
 pub mod wall;
 

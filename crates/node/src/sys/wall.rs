@@ -1,4 +1,4 @@
-//! The clock on the wall.
+//! Local wall-clock time.
 
 use crate::admission::Moment;
 

@@ -1,11 +1,14 @@
-//! How a world ends when its session does, in whatever state that is.
+//! Tears down a sandbox when its session ends, in whatever state.
 //!
-//! A FUSE connection has two devices: the kernel ends what it has asked on one when that is closed, and the connection with the last one. Requests
-//! come on the session's. Whoever tells the kernel of changes ([`Notices`](crate::fs::coherent::notifier::Notices)) may wait there for what it has asked, where not even `SIGKILL` reaches
-//! him. So he has a table of descriptors of his own: the session's device is closed without him, and he goes on.
+//! Each FUSE connection has two devices. Closing one aborts the requests read from it, and closing the last
+//! aborts the connection. Requests arrive on the session's device. The thread that sends invalidations
+//! ([`Notices`](crate::fs::coherent::notifier::Notices)) can block on such a request, immune even to
+//! `SIGKILL`. It therefore has its own descriptor table, so that the session's device can close without it
+//! and unblock it.
 //!
-//! What the kernel had not asked yet, or asks from then on (guests that are being killed close their files), nobody would answer. So
-//! the stage process stays as long as the session, and answers then ([`SessionEnd::watch`]). It uses nothing of the world, so it waits for nobody.
+//! Requests that are still queued or arrive later (killed guests close their files) would stay unanswered. So
+//! the stage process, which forked init, outlives the session and fails them ([`SessionEnd::watch`]). It uses
+//! nothing in the sandbox, so it cannot block on it.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
@@ -19,27 +22,28 @@ use super::{Step, WorldError};
 use crate::fs::{REQUEST_BYTES, error_reply};
 use crate::sys::process::close_all_but;
 
-/// The stage process's knowledge of how far the session's end is.
+/// Pipes through which the stage process observes the session's teardown.
 #[derive(Debug)]
 pub struct SessionEnd {
-    /// At its end when the session's descriptors are closed.
+    /// Reaches EOF when the session's descriptors are closed.
     life: OwnedFd,
-    /// At its end when nobody tells the kernel anything.
+    /// Reaches EOF when the invalidation thread has exited.
     telling: OwnedFd,
 }
 
 impl SessionEnd {
-    /// With it, the session's ends: of its life, and for who tells the kernel of changes.
+    /// Creates the pipes. Also returns their write ends, for the session and for its invalidation thread.
     pub fn new() -> Result<(Self, OwnedFd, OwnedFd), WorldError> {
         let (life, lives) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
         let (telling, tells) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
         Ok((Self { life, telling }, lives, tells))
     }
 
-    /// Waits for the session's end, then answers requests for as long as it takes, or until all connections have ended.
+    /// Waits for the session to end, then fails FUSE requests until the invalidation thread exits or all
+    /// connections are closed.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if a system call fails.
     pub fn watch(&self, mut devices: Vec<OwnedFd>) -> Result<(), Errno> {
         let own = [self.life.as_raw_fd(), self.telling.as_raw_fd()];
         let kept = devices.iter().map(AsRawFd::as_raw_fd).chain(own);
@@ -68,7 +72,8 @@ impl SessionEnd {
                         refuse(device, &buffer[..count]);
                         true
                     }
-                    // Taken back before it was read; otherwise the connection has ended.
+                    // These errors mean that the request was withdrawn; any other, that the connection is
+                    // closed.
                     Err(error) => matches!(error, Errno::AGAIN | Errno::NOENT),
                 }
             });
@@ -83,7 +88,7 @@ fn wait_for(polls: &mut [PollFd<'_>]) -> Result<(), Errno> {
 
 fn refuse(device: &OwnedFd, request: &[u8]) {
     if let Ok((header, _)) = RequestHeader::read_from_prefix(request) {
-        // Some want no answer, and some nobody waits for any more.
+        // Ignore errors: some requests take no reply, and others were aborted.
         let _ = retry_on_intr(|| write(device.as_fd(), &error_reply(header.unique, libc::ECONNABORTED)));
     }
 }

@@ -1,11 +1,12 @@
-//! Home's file systems below the root, each mounted where home has it, so that programs see where one ends and another begins.
+//! Mirrors home's mounts below the sandbox root, so that programs see the same file system boundaries.
 //!
-//! Every one of them has a FUSE connection of its own. What is mounted is not its root, which no file system of home's has, but
-//! what [`crate::fs::places`] finds in it.
+//! Each file system has its own FUSE connection. The connection's root is synthetic; the mount source is the
+//! entry that [`crate::fs::places`] resolves in it.
 //!
-//! Up to sixteen threads mount the file systems of one level at a time, before any guest exists. Meanwhile the kernel may trust names of
-//! unwatched file systems (`/proc`, `/sys`, `/dev`) for a second, since it walks the same paths again and again. A file system whose server
-//! does not answer is tried by a process of its own, for which init waits one second.
+//! Before any guest exists, up to sixteen threads mount the file systems one nesting level at a time.
+//! Meanwhile the kernel may cache names on unwatched file systems (`/proc`, `/sys`, `/dev`) for a second,
+//! since it walks the same paths repeatedly. File systems whose server may hang are mounted by a separate
+//! process, for which init waits one second.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -24,25 +25,26 @@ use crate::sys::inodes::fuse_node_of;
 use crate::sys::process::exit_now;
 use crate::sys::{clone, process};
 
-/// The first kernel that can ask for a name again without giving up what is mounted on it. On others guests see one file system.
+/// First kernel version that can expire a FUSE entry without detaching the mounts on it. On older ones,
+/// guests see a single file system.
 const KERNEL_MIN: (u32, u32) = (6, 2);
 
-/// Connections for file systems that home mounts later.
+/// Number of spare FUSE connections, for file systems that home mounts later.
 const SPARE: usize = 4;
 
-/// How long a file system whose server does not answer is waited for.
+/// How long init waits for file systems whose server may hang.
 const PATIENCE: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
 };
 
-/// Stack of a thread that mounts something.
+/// Stack size of a mount thread.
 const THREAD_BYTES: usize = 64 << 10;
 
-/// Longest path that the kernel takes, with its NUL.
+/// `PATH_MAX`, including the NUL.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// How many FUSE connections a world for this home has.
+/// Returns the number of FUSE connections that this home's sandbox needs.
 pub fn connection_count(hello: &Hello) -> usize {
     if !can_expire(&rustix::system::uname().release().to_string_lossy()) {
         return 1;
@@ -51,7 +53,7 @@ pub fn connection_count(hello: &Hello) -> usize {
     (1 + last.unwrap_or(0) as usize + SPARE).min(FILE_SYSTEMS_MAX)
 }
 
-/// Whether a kernel of this release keeps mounts when their names are asked for again.
+/// Returns whether this kernel release keeps mounts when their FUSE entries expire.
 fn can_expire(release: &str) -> bool {
     let mut numbers = release
         .split(|byte: char| !byte.is_ascii_digit())
@@ -60,7 +62,7 @@ fn can_expire(release: &str) -> bool {
     version >= KERNEL_MIN
 }
 
-/// What home says of them, as far as it is what it may say.
+/// Filters home's mount points to those that are well-formed and within limits.
 fn plain(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     let is_plain = |point: &&MountPoint| {
         point.path.starts_with(b"/")
@@ -72,11 +74,11 @@ fn plain(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     points.iter().take(MOUNT_POINTS_MAX).filter(is_plain)
 }
 
-/// Those that are mounted with the tree, by how many others they are in, and those at which somebody may have to be waited for. `count` is how many
-/// connections there are.
+/// Splits the mount points into ordinary ones, grouped by nesting depth, and ones that may hang. `count` is
+/// the number of FUSE connections.
 fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&MountPoint>) {
     let (mut levels, mut later) = (Vec::<Vec<_>>::new(), Vec::new());
-    // With the level of each, from which on others are on it.
+    // The enclosing mounts, each with the level at which its children are mounted.
     let mut around: Vec<(&MountPoint, usize)> = Vec::new();
     for point in plain(points).filter(|point| (point.file_system as usize) < count) {
         around.retain(|(outer, _)| point.path == outer.path || is_below(&point.path, &outer.path));
@@ -102,7 +104,7 @@ fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&M
     (levels, later)
 }
 
-/// Does something to each of several, by at most so many threads: each may take as long as a home takes that is far away.
+/// Applies `each` to all items on up to `threads` threads, to overlap round trips to a distant home.
 pub(super) fn for_each<T: Sync>(all: &[T], threads: usize, each: impl Fn(&T) + Sync) {
     if threads <= 1 {
         return all.iter().for_each(each);
@@ -118,12 +120,12 @@ pub(super) fn for_each<T: Sync>(all: &[T], threads: usize, each: impl Fn(&T) + S
     });
 }
 
-/// The kernel knows the names on the way to a path below `root` from now on, for a moment.
+/// Looks up `path` below `root` to warm the kernel's dentry cache briefly.
 pub(super) fn look_ahead(path: &str, root: &OwnedFd) {
     drop(open_way(root, path.as_bytes()));
 }
 
-/// A way to what a path below `root` means.
+/// Opens `path` below `root` with `O_PATH`, without following symlinks.
 fn open_way(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -131,9 +133,9 @@ fn open_way(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     rustix::fs::openat2(root, path, flags, Mode::empty(), beneath)
 }
 
-/// Mounts them on the tree at `root` where they are not mounted yet, from the roots of their connections (the first one has the tree's
-/// hidden directory). What cannot be mounted stays what it is in the tree, but for its number. Several threads may do that while nobody else is in
-/// the world.
+/// Creates the missing mounts below `root`. `roots` holds each connection's root (the hidden directory for
+/// the first). A path that cannot be mounted stays accessible, but with its parent's device number. Use
+/// several threads only while the sandbox has no guests.
 pub fn mount_all(
     points: &[MountPoint],
     root: &OwnedFd,
@@ -150,10 +152,10 @@ pub fn mount_all(
     if later.is_empty() {
         return Ok(());
     }
-    // Nothing ends a wait for a server's answer. So a process of its own waits.
+    // A wait for a hung server cannot be interrupted, so use a separate process.
     let (done, doing) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).step("pipe")?;
     let Ok(maker) = clone::fork_with(0, libc::SIGCHLD, Some(MAKER)) else {
-        // A guest has its number, or the one before still waits.
+        // The pid is taken by a guest, or by an earlier mount process that still hangs.
         return Ok(());
     };
     if maker == 0 {
@@ -179,7 +181,7 @@ fn is_below(path: &[u8], outer: &[u8]) -> bool {
 fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
     let unexpected = || io::Error::from(io::ErrorKind::InvalidInput);
     let target = open_way(root, &point.path[1..])?;
-    // What has just been looked up is known: nobody is asked.
+    // The attributes are cached from the lookup, so this sends no request.
     let look = |file: &OwnedFd| {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         rustix::fs::statx(file, c"", flags, StatxFlags::TYPE)
@@ -200,7 +202,7 @@ fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Resul
     move_onto(source.as_fd(), target.as_fd())
 }
 
-/// Mounts what `source` is on `target`.
+/// Bind-mounts `source` on `target`.
 fn move_onto(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let tree = rustix::mount::open_tree(
         source,

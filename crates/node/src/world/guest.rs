@@ -1,11 +1,12 @@
-//! From init's fork to the program: what a first guest does before its `execve`.
+//! Setup of a job's first guest, between init's fork and `execve`.
 //!
-//! It speaks with the session over a channel of its own: `H` (hello; the kernel tells the session who speaks), then, once
-//! the tracer has it, everything that a program inherits is put in place; `F` and the number of the filter's listener;
-//! and once the session has taken that, `execve`, which closes the channel. `E` and an error end it earlier.
+//! The process has its own channel to the session. It sends `H` (hello; the kernel attaches its pid) and,
+//! once traced, sets up everything that a program inherits. It then sends `F` with the seccomp listener's
+//! descriptor number and, once the session has taken the listener, calls `execve`, which closes the channel.
+//! On failure it sends `E` and an error.
 //!
-//! A guest that comes from another node is made ahead, with nothing open but what it has mapped and a channel. What it has open in the end [another
-//! process](furnish) opens, in the same way, and sends it there.
+//! A guest that moves here with pre-copy starts with only its mapped files and a channel. [Another
+//! process](furnish) later opens its descriptors in the same way and sends them over that channel.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -24,16 +25,17 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::fs::handles::HIDDEN_PROC;
 use crate::sys::{self, credentials, namespaces, process, seccomp, sockets};
 
-/// Says why there is no guest.
+/// Reports to the session why a guest could not be started.
 pub(super) fn report(answers: &UnixStream, error: &SpawnError) {
     if let Ok(mut text) = afield_link::wire::encode(error) {
         text.insert(0, b'E');
-        // If nobody listens any more, nobody needs to know.
+        // Ignore failure: the session is no longer listening.
         let _ = write_all(answers, &text);
     }
 }
 
-/// Writes as a file: once the filter is in force, calls for sockets are notified, and here nobody answers them.
+/// Writes with write(2). Once the filter is installed, socket calls raise notifications that nothing answers
+/// yet.
 fn write_all(channel: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         let count = rustix::io::retry_on_intr(|| rustix::io::write(channel, bytes))?;
@@ -42,7 +44,7 @@ fn write_all(channel: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Becomes the program, or reports why not and ends.
+/// Sets up this process and executes the program, or reports the failure and exits.
 pub(super) fn become_program(
     spawn: &Spawn,
     seekable: Vec<u32>,
@@ -50,7 +52,7 @@ pub(super) fn become_program(
     hidden: &OwnedFd,
     answers: UnixStream,
 ) -> ! {
-    // Even this process's small memory is let go of only by `execve`; `answers` closes with it.
+    // A successful `execve` frees this process's memory and closes `answers`.
     if let Err(error) = prepare_and_execute(spawn, seekable, correct_owners, hidden, answers) {
         let (answers, error) = *error;
         report(&answers, &error);
@@ -83,7 +85,7 @@ fn prepare_and_execute(
         Err(error) => return Err(fail(answers, &step, &error)),
     }
     let error = match spawn.program.is_empty() {
-        // A guest that comes from another node: its own program is put in the place of this one.
+        // For a moved guest, execute a placeholder into which its image is restored.
         true => process::execute_bytes(afield_image::SKELETON),
         false => process::execute(&spawn.program, &spawn.arguments, &spawn.environment),
     };
@@ -100,7 +102,7 @@ fn fail(answers: UnixStream, step: &str, error: &io::Error) -> Failure {
     ))
 }
 
-/// The lowest descriptor number that the job does not use, and above all that it does.
+/// Returns the lowest descriptor number above all of the job's.
 fn first_free(descriptors: &[Descriptor]) -> RawFd {
     let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
     highest
@@ -108,15 +110,15 @@ fn first_free(descriptors: &[Descriptor]) -> RawFd {
         .min(1 << 20) as RawFd
 }
 
-/// Moves the channel above the job's numbers.
+/// Moves the session channel above the job's descriptor numbers.
 fn out_of_the_way(answers: UnixStream, descriptors: &[Descriptor]) -> Result<UnixStream, UnixStream> {
-    // They may be beyond what is usual here; a guest's own limit is set later.
+    // The job's numbers may exceed the soft limit here. The guest's own limit is set later.
     let limit = getrlimit(Resource::Nofile);
     let most = Rlimit {
         current: limit.maximum,
         ..limit
     };
-    // If that is not enough, the numbers fail.
+    // If the limit is still too low, duplicating the descriptor fails.
     let _ = setrlimit(Resource::Nofile, most);
     match rustix::io::fcntl_dupfd_cloexec(&answers, first_free(descriptors)) {
         Ok(moved) => Ok(moved.into()),
@@ -142,7 +144,7 @@ fn prepare(
     rustix::process::umask(Mode::from_raw_mode(spawn.umask));
     let mut limit_files = false;
     for (resource, &(soft, hard)) in spawn.limits.iter().enumerate() {
-        // How many processes a user may have is home's to limit: that is where they are.
+        // `RLIMIT_NPROC` is enforced at home, where the deputies are.
         *step = format!("setrlimit {resource}");
         match resource as u32 {
             libc::RLIMIT_NPROC => {}
@@ -164,7 +166,7 @@ fn prepare(
         limit_files,
         notify_ipc: spawn.is_spread,
     });
-    // Capabilities first: from the filter on, changing them is a call that home judges.
+    // Set capabilities first: once the filter is installed, such calls are forwarded to home.
     credentials::keep_guest_capabilities(spawn.ipc_owner)?;
     credentials::gain_nothing()?;
     let listener = seccomp::install(&program)?;
@@ -175,7 +177,8 @@ fn prepare(
     process::set_blocked(spawn.blocked)
 }
 
-/// Opens what a process is to have, and puts it into its places. `given` is what the session has sent along.
+/// Opens all descriptors and installs them at their numbers. `given` is the channel descriptor that the
+/// session sent, if any.
 fn open_all(
     descriptors: &[Descriptor],
     hidden: &OwnedFd,
@@ -223,7 +226,7 @@ fn open_all(
         }
         opened.push((descriptor.number as RawFd, file));
     }
-    // Ends that nobody has are closed.
+    // Close the pipe and socket ends that the guest does not hold.
     drop((own, memory));
     "descriptors".clone_into(step);
     // Nothing that owns a descriptor below `base` is used from here on.
@@ -235,8 +238,9 @@ fn open_all(
     watch(descriptors)
 }
 
-/// Opens what a guest has, and sends it to the process that was made ahead of it, whose channel the session sends along with its answer; or reports why not. The numbers
-/// of the descriptors are their places: what is missing between them is filled up.
+/// Opens a guest's descriptors and sends them to its pre-copy target process, over a channel received from
+/// the session, or reports the failure. Each descriptor's position in the sequence is its number; gaps are
+/// filled with placeholders.
 pub(super) fn furnish(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match out_of_the_way(answers, descriptors) {
@@ -287,7 +291,7 @@ fn open_and_send(
     write_all(answers, b"D")
 }
 
-/// Has `epoll` instances watch what they have watched elsewhere: descriptors, which are in their places now.
+/// Restores the interest lists of `epoll` instances, once all descriptors are installed.
 fn watch(descriptors: &[Descriptor]) -> io::Result<()> {
     for descriptor in descriptors {
         let Inherited::Watches { watched, .. } = &descriptor.object else {
@@ -306,7 +310,7 @@ fn say_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
     }
 }
 
-/// The same; what the session sends along with its answer.
+/// Sends `message` to the session, waits for the reply and returns its attached descriptor, if any.
 fn say_and_hear(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
     write_all(answers, message)?;
     let received = sockets::receive_with(answers, &mut [0])?;
@@ -377,7 +381,7 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
             epoll
         }
         Inherited::Borrowed { pid, number } => afield_sharing::borrow(*pid, *number)?,
-        // One of a lower number has been opened.
+        // `open_all` handles these; `Same` must refer to a descriptor opened earlier.
         Inherited::Same { .. } | Inherited::Own { .. } | Inherited::Channel | Inherited::Memory(_) => {
             return Err(io::ErrorKind::InvalidInput.into());
         }

@@ -1,4 +1,4 @@
-//! The world's first process: makes the mounts, starts first guests, reaps.
+//! The sandbox's init process: creates the mounts, forks each job's first guest and reaps guests.
 
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -27,7 +27,8 @@ struct Device {
     mounted: OwnedFd,
 }
 
-/// Runs in the stage process: enters the rest of the namespaces, makes init, and stays to see the session's end.
+/// Body of the stage process: creates init in the remaining namespaces, then waits to clean up after the
+/// session.
 pub(super) fn stage(
     hello: &Hello,
     session: u32,
@@ -37,7 +38,7 @@ pub(super) fn stage(
     match enter(hello, session, &channel) {
         Ok(devices) => {
             drop(channel);
-            // For people: it is not needed.
+            // The name is only informational.
             let _ = rustix::thread::set_name(c"afield-stage");
             let _ = session_end.watch(devices);
             Ok(())
@@ -49,14 +50,14 @@ pub(super) fn stage(
     }
 }
 
-/// Returns the devices that were mounted.
+/// Opens the FUSE devices, sets the clocks and forks init. Returns the devices that init mounts.
 fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, WorldError> {
     // The session writes the id maps first.
     let mut go = [0; 1];
     channel.read_exact(&mut go).map_err(|_| WorldError::Died)?;
     let ids = if go[0] == 1 { Ids::Range } else { Ids::Single };
-    // The device has to be opened in the user namespace that will mount it, and before the ids change: a root-run
-    // node's /dev/fuse may be root's alone.
+    // The device must be opened in the user namespace that mounts it, and before the IDs change: on a node
+    // run as root, /dev/fuse may be accessible only to root.
     let device = || -> Result<OwnedFd, WorldError> {
         Ok(std::fs::File::options()
             .read(true)
@@ -89,7 +90,7 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
     Ok(devices.into_iter().map(|device| device.mounted).collect())
 }
 
-/// Init's life. Returns when the session is gone, or on an error.
+/// Body of the init process. Returns when the session is gone, or on error.
 fn inhabit(
     hello: &Hello,
     session: u32,
@@ -98,8 +99,8 @@ fn inhabit(
     mut channel: &UnixStream,
 ) -> Result<(), WorldError> {
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
-    // The parent is outside our pid namespace, so its id reads as 0; a session that died before the line above has
-    // closed the channel, which ends us at our first read.
+    // The parent is outside our pid namespace, so its pid reads as 0. If the session died before the line
+    // above, the channel is closed and our first read ends this process.
     let _ = session;
     namespaces::set_names(&hello.uname[1], &hello.uname[5]).step("sethostname")?;
     let numbers = segments::open();
@@ -122,8 +123,8 @@ fn inhabit(
         }
         .step("handshake with the session")?;
     }
-    // A change of ids cleared this. (Guests cannot look into init or its children on their way: these have capabilities
-    // that guests do not have.)
+    // Changing IDs cleared the parent-death signal. (Guests cannot inspect init or its children before
+    // `execve`, which have capabilities that guests lack.)
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
     let places = mounts::complete(hello)?;
     process::close_all_but(
@@ -137,7 +138,7 @@ fn inhabit(
     serve(channel, &places, clocks)
 }
 
-/// Obeys commands and reaps until the session is gone.
+/// Executes the session's commands and reaps children until the session is gone.
 fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> Result<(), WorldError> {
     let children = signals::child_descriptor().step("signalfd")?;
     let mut helper: Option<Helper> = None;
@@ -163,13 +164,13 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
         }
         if child {
             let mut drain = [0; 1024];
-            // Non-blocking; what it says is not needed.
+            // Drain the non-blocking signalfd; the contents are not needed.
             let _ = rustix::io::read(&children, &mut drain);
         }
-        // Guests whose tracer has been told; ours is only to let go of them.
+        // The tracer has already seen these guests exit; init only reaps them.
         while let Some(ended) = process::reap_one() {
             if Some(ended) == looker {
-                // Nobody would see any more how long files are: the world ends.
+                // Without the revalidation helper, file sizes would go stale, so end the sandbox.
                 return Ok(());
             }
         }
@@ -231,14 +232,14 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
     }
 }
 
-/// A guest whose pid an earlier one still has, which is about to end.
+/// A guest whose start is deferred until an exiting guest frees its pid.
 struct Late {
     guest: Box<GuestCommand>,
     answers: UnixStream,
 }
 
-/// Makes a guest, unless its pid is not free yet: a process at home whose program could not be executed may ask for another one, and home
-/// gives the pid of a killed process to another, before the guest that was there has been reaped.
+/// Forks a guest, or defers it if an earlier guest with its pid has not been reaped. That happens when a
+/// process at home retries after a failed `execve`, or when home reuses a killed process's pid.
 fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<Late> {
     let pid = guest.spawn.pid;
     match clone::fork_with(0, libc::SIGCHLD, Some(pid)) {
@@ -262,7 +263,7 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
     }
 }
 
-/// Whether a pid is a guest's own, and not that of another one's thread.
+/// Returns whether `pid` belongs to a child of init, as opposed to another guest's thread.
 fn is_child(pid: u32) -> bool {
     let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), look).is_ok())

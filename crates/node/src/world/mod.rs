@@ -1,15 +1,16 @@
-//! The world: what a node sets up for one home session, made from outside and inhabited by [`init`].
+//! The sandbox of one session, created from outside and managed from inside by [`init`].
 //!
-//! Two steps lead into it, since a time namespace only holds for children: a *stage* process enters the user
-//! namespace, sets the clocks and the FUSE device up, and makes init, which is the session's child (not the stage's),
-//! so that init ends when the session does.
+//! Creation takes two steps, because a time namespace applies only to children. A *stage* process enters the
+//! user namespace, sets up the clocks and FUSE devices, and forks init as a child of the session (not of the
+//! stage), so that init dies with the session.
 //!
-//! Guests have capabilities in their user namespace (to choose pids, and to pass the node's own checks on files, which home judges) as ambient
-//! ones, with `SECBIT_NOROOT` and `SECBIT_NO_SETUID_FIXUP` locked, so ids and capabilities are independent of each other. Init, and its
-//! children on their way to becoming guests, have more of them, and guests cannot inspect them.
+//! Guests hold ambient capabilities in their user namespace, to choose pids and to bypass the node's file
+//! permission checks, which home performs. `SECBIT_NOROOT` and `SECBIT_NO_SETUID_FIXUP` are locked, so IDs
+//! and capabilities are independent. Init, and its children before `execve`, hold more capabilities, so
+//! guests cannot inspect them.
 //!
-//! A node that runs as root maps a shifted range of ids, so no guest id is the node's root. An ordinary user's node maps the subordinate ids
-//! its user has (`subordinate`), or else one user and one group.
+//! A node run as root maps a shifted ID range, so that no guest ID is the node's root. An unprivileged node
+//! maps its user's subordinate IDs (`subordinate`), or else a single user and group.
 
 mod clocks;
 pub mod ending;
@@ -39,22 +40,22 @@ use crate::fs::looker;
 pub use crate::fs::owners::Ids;
 use crate::fs::places::Made;
 
-/// First of the node's ids that worlds use when the node runs as root, and how many: far from accounts, containers'
-/// usual ranges and the overflow id.
+/// Start and length of the host ID range that sandboxes use when the node runs as root. It avoids accounts,
+/// common container ranges and the overflow ID.
 const SHIFTED_IDS: (u32, u32) = (0x8000_0000, 0x7fff_ffff);
 
-/// Why there is no world.
+/// An error while creating the sandbox.
 #[derive(Debug, Error)]
 pub enum WorldError {
-    /// A step of the way into it failed.
+    /// A setup step failed.
     #[error("{step}: {}", afield_link::wire::plain_error(crate::sys::errno(source)))]
     Step {
-        /// What was being done.
+        /// Description of the failed step.
         step: String,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A process on the way died without a word.
+    /// The stage or init process died without reporting an error.
     #[error("the sandbox's init died while it was being set up")]
     Died,
 }
@@ -80,7 +81,7 @@ impl WorldError {
 }
 
 pub(crate) trait Step<T> {
-    /// Names what was being done when it failed.
+    /// Labels an error with the step that failed.
     fn step(self, step: impl Into<String>) -> Result<T, WorldError>;
 }
 
@@ -93,35 +94,35 @@ impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
     }
 }
 
-/// A world that is ready for guests once its file door answers.
+/// A sandbox that can run guests once its FUSE devices are served.
 #[derive(Debug)]
 pub struct World {
-    /// The FUSE devices for requests and replies, in the order of their connections: the root's first.
+    /// The FUSE devices for requests and replies, one per connection, root file system first.
     pub devices: Vec<OwnedFd>,
-    /// What the kernel is told of changes by.
+    /// Descriptors for sending cache invalidations to the kernel.
     pub notices: Option<Notices>,
-    /// Numbers of shared memory.
+    /// Chooses the IDs of the sandbox's System V shared memory segments.
     pub segments: Option<Segments>,
     /// The directory of POSIX message queues.
     pub queues: Option<OwnedFd>,
-    /// Says, when it is closed, that the session has ended.
+    /// A pipe whose closing tells the stage process that the session has ended.
     _life: OwnedFd,
-    /// The other end of the notices' looker, until he has it.
+    /// The revalidation helper's end of its socket, until the helper is started.
     looker: Option<UnixStream>,
-    /// Commands to init.
+    /// Command socket to init.
     pub commands: UnixStream,
-    /// Init, in the session's pid namespace.
+    /// Pid of init in the session's pid namespace.
     pub init: u32,
-    /// How owners show.
+    /// The ID mapping, which determines how file owners appear.
     pub ids: Ids,
 }
 
 impl World {
-    /// Makes the world. The calling process must have one thread, which must be the one that lives as long as the
-    /// session.
+    /// Creates the sandbox. The calling process must be single-threaded, and that thread must live as long as
+    /// the session.
     ///
-    /// Returns when init is about to mount: from then on the FUSE device must be served. Whether the mounting went
-    /// well is told by [`World::wait_until_mounted`].
+    /// Returns when init is about to mount; from then on the FUSE devices must be served.
+    /// [`World::wait_until_mounted`] reports whether mounting succeeded.
     pub fn create(hello: &Hello) -> Result<Self, WorldError> {
         Self::start_init(hello).map_err(WorldError::with_advice)
     }
@@ -154,7 +155,7 @@ impl World {
             (1, ..) if buffer[0] == b'E' => Err(read_failure(&mut commands)),
             _ => Err(WorldError::Died),
         };
-        // Init is our child by CLONE_PARENT; the stage watches us from now on, or has ended.
+        // Init is our child through CLONE_PARENT. The stage process now waits for our exit, or has exited.
         let (device, init) = match outcome {
             Ok(world) => world,
             Err(error) => {
@@ -203,7 +204,7 @@ impl World {
         })
     }
 
-    /// Waits until init has mounted everything; the file door must be open.
+    /// Waits until init has mounted everything. The FUSE server must be running.
     pub fn wait_until_mounted(&mut self) -> Result<Made, WorldError> {
         let mut tag = [0; 1];
         self.commands.read_exact(&mut tag).map_err(|_| WorldError::Died)?;
@@ -213,7 +214,7 @@ impl World {
         mounts::read_report(&mut self.commands).map_err(|_| WorldError::Died)
     }
 
-    /// Has init mount home's file systems where they are now.
+    /// Asks init to apply home's current mount table.
     pub fn mount(&self, points: Vec<MountPoint>) -> io::Result<Made> {
         let (mut ours, theirs) = UnixStream::pair()?;
         self.command(&Command::Mount(points), &theirs)?;
@@ -221,7 +222,7 @@ impl World {
         mounts::read_report(&mut ours)
     }
 
-    /// Whether init is no more: its end of the channel is closed before the guests are ended.
+    /// Returns whether init has exited. Its end of the command socket closes before the guests are killed.
     pub fn has_lost_init(&self) -> bool {
         let mut polls = [PollFd::new(&self.commands, PollFlags::empty())];
         let now = Timespec {
@@ -231,7 +232,7 @@ impl World {
         matches!(rustix::event::poll(&mut polls, Some(&now)), Ok(count) if count > 0)
     }
 
-    /// Tells init to make a guest that will speak on `channel`.
+    /// Asks init to fork a guest that runs the startup handshake on `channel`.
     pub fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: &UnixStream) -> io::Result<()> {
         let guest = GuestCommand {
             spawn: spawn.clone(),
@@ -242,17 +243,18 @@ impl World {
         self.command(&Command::Spawn(Box::new(guest)), channel)
     }
 
-    /// Tells init to open what a guest has for a process that was made ahead of it.
+    /// Asks init to open a guest's descriptors for its pre-copy target process.
     pub fn furnish(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::Furnish(descriptors), channel)
     }
 
-    /// Tells init to give guests descriptors as [`crate::door::installer`] asks on `channel`.
+    /// Asks init to install descriptors in guests as [`crate::door::installer`] requests on `channel`.
     pub fn help_with(&self, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::Help, channel)
     }
 
-    /// Tells init to start who has the kernel look at files that have changed.
+    /// Asks init to start the revalidation helper, which makes the kernel refresh the attributes of changed
+    /// files.
     pub fn start_looker(&mut self) -> io::Result<()> {
         match self.looker.take() {
             Some(channel) => self.command(&Command::Look, &channel),
@@ -271,33 +273,33 @@ impl World {
     }
 }
 
-/// What init is told to do, always with a channel of its own.
+/// A command to init. Each is sent with its own channel.
 #[derive(Debug, Serialize, Deserialize)]
 enum Command {
-    /// Make a guest that speaks on the channel.
+    /// Fork a guest that runs the startup handshake on the channel.
     Spawn(Box<GuestCommand>),
-    /// Open these for a process that is there already, and report on the channel.
+    /// Open these descriptors for an existing process, and report on the channel.
     Furnish(Vec<Descriptor>),
-    /// Give guests descriptors as [`crate::door::installer`] asks on the channel.
+    /// Install descriptors in guests as [`crate::door::installer`] requests on the channel.
     Help,
-    /// Start who has the kernel look at files, as the channel's other end asks ([`looker`]).
+    /// Start the revalidation helper ([`looker`]), which takes requests on the channel.
     Look,
-    /// Mount home's file systems where they are now, and report on the channel.
+    /// Apply home's current mount table, and report on the channel.
     Mount(Vec<MountPoint>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct GuestCommand {
     spawn: Spawn,
-    /// Numbers of descriptors whose offset is home's.
+    /// Numbers of the descriptors whose file offset is maintained at home.
     seekable: Vec<u32>,
     correct_owners: bool,
 }
 
-/// Reads what a stage or init says of its failure.
+/// Reads the error that the stage or init process reported.
 fn read_failure(commands: &mut UnixStream) -> WorldError {
     let mut text = Vec::new();
-    // The writer ends after it, or has died: what there is, is what is known.
+    // The writer exits after the message or has died, so use whatever arrived.
     let _ = commands.take(4096).read_to_end(&mut text);
     match afield_link::wire::decode::<(String, i32)>(&text) {
         Ok((step, errno)) => WorldError::Step {
@@ -308,22 +310,23 @@ fn read_failure(commands: &mut UnixStream) -> WorldError {
     }
 }
 
-/// Says on `channel` that a step failed, in the form [`read_failure`] reads.
+/// Reports a failed step on `channel`, in the format that [`read_failure`] reads.
 fn write_failure(mut channel: &UnixStream, error: &WorldError) {
     let (step, errno) = match error {
         WorldError::Step { step, source } => (step.clone(), crate::sys::errno(source)),
         WorldError::Died => (error.to_string(), libc::EIO),
     };
     if let Ok(text) = afield_link::wire::encode(&(step, errno)) {
-        // If nobody listens any more, nobody needs to know.
+        // Ignore failure: the session is no longer listening.
         let _ = channel.write_all(b"E").and_then(|()| channel.write_all(&text));
     }
 }
 
-/// Writes the user namespace's id maps.
+/// Writes the user namespace's ID maps.
 ///
-/// A node that runs as root maps a whole range, shifted, so that no guest id is the node's real root; an ordinary user's node maps
-/// what subordinate ids its user has for an ordinary user of home, whose guests are all that user; without, the home user alone.
+/// A node run as root maps a whole shifted range, so that no guest ID is the node's real root. An
+/// unprivileged node maps its user's subordinate IDs if home's user is unprivileged too (all guests then run
+/// as that user). Otherwise only home's user is mapped.
 fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
     let proc = format!("/proc/{stage}");
     let (uid, gid) = (
@@ -337,7 +340,7 @@ fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
             fs::write(format!("{proc}/gid_map"), &map).step("gid_map")?;
             return Ok(Ids::Range);
         }
-        // Root of a user namespace that has no such ids: go on as an ordinary user does.
+        // Root in a user namespace without these IDs: fall back to the unprivileged mapping.
     }
     let mut groups = None;
     if uid != 0
@@ -362,7 +365,7 @@ fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
     Ok(Ids::Single)
 }
 
-/// Becomes the home user inside the user namespace, keeping all capabilities in it.
+/// Switches to home's user inside the user namespace, keeping all capabilities there.
 fn become_home_user(hello: &Hello, ids: Ids) -> Result<(), WorldError> {
     credentials::detach_ids_from_capabilities().step("PR_SET_SECUREBITS")?;
     if ids == Ids::Range {

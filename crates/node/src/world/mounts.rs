@@ -1,4 +1,4 @@
-//! The world's mounts: home's tree as the root, and on it the few places that are the node's.
+//! The sandbox's mounts: home's file tree as the root, with a few node-local paths mounted over it.
 
 use std::ffi::{CStr, CString};
 use std::fs;
@@ -19,44 +19,44 @@ use crate::fs::proc::NODE_FACTS;
 use crate::guests::descriptors::HIDDEN_DIRECTORY;
 use crate::sys::namespaces::{mount, pivot_here};
 
-/// Where the root is put together, on a file system of its own over a directory that every system has.
+/// Staging directory for the new root: a private tmpfs over a directory that every system has.
 const BUILD: &str = "/tmp";
 const ROOT: &str = "/tmp/root";
 
-/// What the list of mounts has as their source.
+/// Source name of the sandbox's mounts in the mount table.
 const SOURCE: &CStr = c"afield";
 
-/// Where systems show POSIX message queues, if they do.
+/// The usual mount point for POSIX message queues.
 const MESSAGE_QUEUES: &str = "/dev/mqueue";
 
-/// Most threads that build a world.
+/// Maximum number of threads that create the sandbox's mounts.
 const MOUNTERS_MAX: usize = 16;
 
-/// What init keeps of the world's mounts.
+/// The directories of the sandbox that init keeps open.
 #[derive(Debug)]
 pub struct Places {
-    /// Directory of home objects.
+    /// The hidden directory that holds the proxy files of home objects.
     pub hidden: OwnedFd,
     /// A directory of each FUSE connection.
     pub roots: Vec<OwnedFd>,
-    /// Where home's tree begins.
+    /// The root of home's file tree.
     root: OwnedFd,
 }
 
 impl Places {
-    /// Numbers of all descriptors.
+    /// Returns the descriptor numbers of all these directories.
     pub(super) fn numbers(&self) -> impl Iterator<Item = RawFd> {
         let others = [self.hidden.as_raw_fd(), self.root.as_raw_fd()];
         self.roots.iter().map(AsRawFd::as_raw_fd).chain(others)
     }
 
-    /// Mounts home's file systems at these points, and tells of all that are mounted.
+    /// Mounts home's file systems at `points` and reports all current mounts on `channel`.
     pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), WorldError> {
         filesystems::mount_all(points, &self.root, &self.roots, 1)?;
         self.report(channel)
     }
 
-    /// Tells of all that are mounted, in the form [`read_report`] reads.
+    /// Reports the current mounts in the format that [`read_report`] reads.
     pub(super) fn report(&self, mut channel: &UnixStream) -> Result<(), WorldError> {
         let list = fs::read(format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}/self/mountinfo"));
         let mut made = Made {
@@ -77,7 +77,7 @@ impl Places {
     }
 }
 
-/// Reads what mounts there are.
+/// Reads init's report of the current mounts.
 pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<Made> {
     let mut length = [0; 4];
     channel.read_exact(&mut length)?;
@@ -86,7 +86,7 @@ pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<Made> {
     afield_link::wire::decode(&text).map_err(io::Error::other)
 }
 
-/// The directory that a connection's root is mounted on.
+/// Returns the staging mount point of a FUSE connection's root.
 fn directory(connection: usize) -> String {
     match connection {
         0 => ROOT.to_owned(),
@@ -94,7 +94,7 @@ fn directory(connection: usize) -> String {
     }
 }
 
-/// Mounts the connections of these devices without touching them yet (nobody serves them before the session has devices).
+/// Mounts the FUSE connections without accessing them, since the session does not have the devices yet.
 pub(super) fn prepare<'a>(
     devices: impl Iterator<Item = &'a OwnedFd>,
     (uid, gid): (u32, u32),
@@ -124,7 +124,7 @@ pub(super) fn prepare<'a>(
     Ok(())
 }
 
-/// Puts home's other file systems and the node's places onto the served root, and makes it the root.
+/// Mounts home's other file systems and the node-local paths on the FUSE root, then pivots to it.
 pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
     let strict = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     let open = |path: &str| {
@@ -133,7 +133,7 @@ pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
     };
     let root = open(ROOT).step("open the new root")?;
     let hidden = open(&format!("{ROOT}/{HIDDEN_DIRECTORY}")).step("open the directory of home objects")?;
-    // They stay mounted, where guests do not come: what is not cannot be mounted once more.
+    // Keep the connection roots mounted out of guests' reach: only attached mounts can be bind-mounted later.
     let apart = format!("{ROOT}/{HIDDEN_DIRECTORY}/{HIDDEN_ROOTS}");
     mount(SOURCE, &c_string(apart.clone())?, c"tmpfs", strict, c"mode=700").step("mount tmpfs")?;
     let mut roots =
@@ -150,7 +150,7 @@ pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
     keep_pids_apart(&own);
     let facts = NODE_FACTS.map(|name| (format!("{own}/{name}"), format!("proc/{name}")));
     let directories = NODE_DIRECTORIES.map(|path| {
-        // What is there depends on the world.
+        // These contents depend on the namespaces, so use the sandbox's own `/proc`.
         let source = match path.strip_prefix("/proc/") {
             Some(name) => format!("{own}/{name}"),
             None => path.to_owned(),
@@ -180,7 +180,7 @@ pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
     Ok(Places { hidden, roots, root })
 }
 
-/// The numbers of those mounts in the kernel's list that are of FUSE connections of this world.
+/// Returns the IDs of the sandbox's FUSE mounts in a `mountinfo` listing.
 fn numbers(list: &[u8]) -> Vec<u64> {
     let kind = format!("- fuse {} ", SOURCE.to_string_lossy());
     let lines = list.split(|byte| *byte == b'\n').map(String::from_utf8_lossy);
@@ -190,26 +190,26 @@ fn numbers(list: &[u8]) -> Vec<u64> {
         .collect()
 }
 
-/// Has the kernel number guests' threads from where home's processes hardly are: a process that has home's pid cannot begin while a thread of the
-/// world has it. `proc` is the world's own.
+/// Makes the kernel allocate guests' thread IDs from a range that home's pids rarely reach, because a guest
+/// cannot start while a thread has its pid. `proc` is the sandbox's procfs.
 fn keep_pids_apart(proc: &str) {
     let file = |name: &str| format!("{proc}/sys/kernel/{name}");
-    // The world's own since Linux 6.14. Where it cannot be had there is less room.
+    // `pid_max` is per namespace since Linux 6.14. If it cannot be raised, the range is smaller.
     let _ = fs::write(file("pid_max"), afield_guests::pid_max::LIMIT.to_string());
     let pids = fs::read_to_string(file("pid_max"))
         .ok()
         .and_then(|text| text.trim().parse::<u32>().ok());
     if let Some(pids) = pids {
-        // Each world begins elsewhere: a guest that comes from another node keeps the numbers of its threads.
+        // Start each sandbox at a random ID, because moved guests keep their thread IDs.
         let random = RandomState::new().build_hasher().finish();
         let first = pids / 2 + (random % u64::from(pids / 8 * 3).max(1)) as u32;
         let _ = fs::write(file("ns_last_pid"), first.to_string());
     }
 }
 
-/// Mounts a file or directory of the node over one of home's, if both have it.
+/// Bind-mounts a file or directory of the node over home's, if both exist.
 fn bind(source: &str, target: &str) -> Result<(), WorldError> {
-    // A look at what it is would be a question to home.
+    // Use `O_PATH`: a `stat` would cost a round trip to home.
     let is_there = |path: &str| {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         rustix::fs::openat(CWD, path, flags, Mode::empty()).is_ok()

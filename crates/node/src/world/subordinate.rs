@@ -1,8 +1,8 @@
-//! Ranges of ids for an ordinary user's node: those that the machine's administrator has given the user in `/etc/subuid` and
-//! `/etc/subgid`, put into a user namespace by the programs that may (`newuidmap`, `newgidmap`).
+//! ID ranges for an unprivileged node: the user's entries in `/etc/subuid` and `/etc/subgid`, mapped with
+//! `newuidmap` and `newgidmap`.
 //!
-//! With them files show their owners without being asked about each. The home user's own ids are the node's user's; the others
-//! are subordinate ones, none of which is anybody on the node.
+//! With these ranges, files show their real owners without intercepting each query. Home's user maps to the
+//! node's user. All other IDs map to subordinate IDs, which belong to no account on the node.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -12,40 +12,40 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tracing::debug;
 
-/// Most ids that are mapped. Those above are few, and shown as nobody's.
+/// Maximum number of mapped IDs. Higher IDs are rare and appear as `nobody`.
 const IDS_MAX: u32 = 1 << 16;
 
-/// Fewer are not worth it: system and first users have these.
+/// Minimum useful range size, enough for system accounts and the first regular users.
 const IDS_MIN: u32 = 2000;
 
-/// Longest wait for one of the programs, which may have to ask a directory service.
+/// Timeout for `newuidmap` and `newgidmap`, which may query a directory service.
 const PROGRAM_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A kind of ids.
+/// Selects user IDs or group IDs.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
-    /// Who has which.
+    /// The file that assigns subordinate ranges to users.
     file: &'static str,
-    /// Maps them.
+    /// The privileged helper that writes the ID map.
     program: &'static str,
 }
 
-/// Users.
+/// Subordinate user IDs.
 pub const USERS: Kind = Kind {
     file: "/etc/subuid",
     program: "newuidmap",
 };
 
-/// Groups.
+/// Subordinate group IDs.
 pub const GROUPS: Kind = Kind {
     file: "/etc/subgid",
     program: "newgidmap",
 };
 
-/// Subordinate ids: the first, and how many.
+/// Start and length of a subordinate ID range.
 type Range = (u32, u32);
 
-/// The ids of this kind that the user has.
+/// Returns the user's subordinate range of this kind, if it is large enough.
 pub fn range(kind: Kind, uid: u32) -> Option<Range> {
     let text = fs::read_to_string(kind.file).ok()?;
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
@@ -53,7 +53,7 @@ pub fn range(kind: Kind, uid: u32) -> Option<Range> {
     (range.1 >= IDS_MIN).then_some(range)
 }
 
-/// The user's largest range.
+/// Finds the user's largest range in the contents of `/etc/subuid` or `/etc/subgid`.
 fn range_in(text: &str, name: Option<&str>, uid: u32) -> Option<Range> {
     let ranges = text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
@@ -66,7 +66,7 @@ fn range_in(text: &str, name: Option<&str>, uid: u32) -> Option<Range> {
             fields.next()?.parse::<u32>().ok()?,
         );
         first.checked_add(count)?;
-        // The machine's own ids are not to be lent.
+        // Never map a range that starts at the host's root.
         (first > 0).then_some((first, count.min(IDS_MAX)))
     });
     ranges.max_by_key(|(_, count)| *count)
@@ -80,8 +80,8 @@ fn name_in(passwd: &str, uid: u32) -> Option<String> {
     })
 }
 
-/// Maps ids for a process whose user namespace has none: `own` inside is `of_node` here, the others from zero on are subordinate ones. The
-/// id below which all are known inside; `None` if nothing was mapped.
+/// Writes the ID map of a process's new user namespace: `own` maps to `of_node`, and the other IDs from 0 up
+/// to subordinate IDs. Returns the bound below which all IDs are mapped, or `None` on failure.
 pub fn map(kind: Kind, pid: u32, own: u32, of_node: u32, range: Range) -> Option<u32> {
     let mut words = vec![pid.to_string()];
     for extent in extents(own, of_node, range) {
@@ -96,7 +96,7 @@ pub fn map(kind: Kind, pid: u32, own: u32, of_node: u32, range: Range) -> Option
     }
 }
 
-/// Each: first id inside, first id outside, how many.
+/// Returns the lines of the ID map: first inner ID, first outer ID and count.
 fn extents(own: u32, of_node: u32, (first, count): Range) -> Vec<[u32; 3]> {
     let before = own.min(count);
     let all = [
@@ -114,7 +114,7 @@ fn below(own: u32, (_, count): Range) -> u32 {
     }
 }
 
-/// Runs a program that says nothing and takes no time.
+/// Runs a helper program with a timeout, discarding its output.
 fn run(program: &str, words: &[String]) -> Result<(), String> {
     let mut child = Command::new(program)
         .args(words)

@@ -1,6 +1,6 @@
-//! Real sessions for tests that are their homes.
+//! Starts real sessions for tests that act as home.
 
-// Each test program uses some of it.
+// Each test binary uses only some of these helpers.
 #![allow(dead_code)]
 
 use std::os::unix::net::UnixStream;
@@ -13,7 +13,7 @@ use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Spawn, Welcome};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Set in the process that is to be the session, to the descriptor of its link.
+/// Environment variable that passes the link's descriptor number to the session process.
 const SESSION: &str = "AFIELD_TEST_SESSION";
 
 pub fn hello() -> Hello {
@@ -33,14 +33,14 @@ pub fn hello() -> Hello {
     }
 }
 
-/// Starts a session process: this test program again, at its test `session_process`.
+/// Starts a session by re-executing this test binary with its `session_process` test.
 pub fn start() -> (Child, Reader, Writer) {
     let (ours, child) = start_raw();
     let (reader, writer) = stream::split(Socket::Unix(ours)).unwrap();
     (child, reader, writer)
 }
 
-/// The same, with the link as it is.
+/// Starts a session process and returns the link as a raw socket.
 pub fn start_raw() -> (UnixStream, Child) {
     use std::os::fd::AsRawFd;
     let (ours, theirs) = UnixStream::pair().unwrap();
@@ -51,7 +51,7 @@ pub fn start_raw() -> (UnixStream, Child) {
         .env(SESSION, theirs.as_raw_fd().to_string())
         .spawn()
         .unwrap();
-    // The bytes that shared memory and the fd_channel come with, of which there are none here.
+    // The two bytes that would carry the shared memory and `fd_channel` descriptors, unused here.
     assert_eq!(rustix::io::write(&ours, &[0, 0]), Ok(2));
     (ours, child)
 }
@@ -62,14 +62,13 @@ pub fn welcome(reader: &mut Reader) -> Welcome {
     wire::decode(&frame.payload).unwrap()
 }
 
-/// The body of the session process. The test runner has threads, the session must have one, so it
-/// is forked.
+/// Body of the session process. Forks, because a session must be single-threaded and the test runner is not.
 pub fn session_in_this_process() {
     let Ok(number) = std::env::var(SESSION) else {
         return;
     };
     use std::os::fd::{FromRawFd, OwnedFd};
-    // SAFETY: the parent left it open for us; the fork's child uses it alone, and only then.
+    // SAFETY: the parent left the descriptor open for us, and only the forked child takes ownership of it.
     unsafe {
         let child = libc::fork();
         if child == 0 {
@@ -87,7 +86,7 @@ pub fn session_in_this_process() {
     }
 }
 
-/// Answers a file request: the root is a directory that may be entered, every name is missing.
+/// Answers a FUSE request as if the root were an empty, accessible directory.
 pub fn answer(request: &[u8]) -> Vec<u8> {
     let (header, _) = RequestHeader::read_from_prefix(request).unwrap();
     let attributes = AttributesReply {
@@ -112,7 +111,7 @@ pub fn answer(request: &[u8]) -> Vec<u8> {
     [reply.as_bytes(), body].concat()
 }
 
-/// A program to start.
+/// Returns a request to start `/bin/true`.
 pub fn spawn() -> Spawn {
     Spawn {
         pid: 4321,
