@@ -1,9 +1,9 @@
-//! A client's calls on one interface, over one server or several.
+//! The RPC client state machine: calls on one interface, to one or more servers.
 //!
-//! * queries: [`Client::open_calls`], [`Client::next_time`].
-//! * input: [`Client::call`], [`Client::notify`], [`Client::cancel`], [`Client::handle`], [`Client::handle_time`],
-//!   [`Client::server_lost`].
-//! * output, to be taken after every input: [`Client::next_transmit`], [`Client::next_event`].
+//! * Queries: [`Client::open_calls`], [`Client::next_time`].
+//! * Input: [`Client::call`], [`Client::notify`], [`Client::cancel`], [`Client::handle`],
+//!   [`Client::handle_time`], [`Client::server_lost`].
+//! * Output, to be drained after every input: [`Client::next_transmit`], [`Client::next_event`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,70 +12,70 @@ use crate::envelope::{Binding, Envelope, Refusal};
 use crate::interface::{BindError, Interface, Operation, Semantics};
 use crate::{Address, CallError, Settings, Time, Transmit, Transport};
 
-/// A call of this client's, never given twice.
+/// Identifies a call within one client. Never reused.
 pub type CallId = u64;
 
-/// The end of a call.
+/// The completion of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// Which.
+    /// The call that completed.
     pub call: CallId,
-    /// Its marshalled result, or why there is none.
+    /// The marshalled result, or the error.
     pub result: Result<Vec<u8>, CallError>,
 }
 
-/// One call.
+/// An outstanding call.
 #[derive(Debug)]
 struct Call {
     operation: u16,
     arguments: Vec<u8>,
-    /// Where it has been sent: which server, under which number.
+    /// The server index and request number, once the call has been sent.
     place: Option<(usize, u64)>,
     deadline: Option<Time>,
     retry: Option<Time>,
     backoff: Duration,
-    /// How often it was sent to the server where it is now.
+    /// Number of transmissions to the current server.
     tries: u32,
 }
 
-/// What is known of a server.
+/// The client's state for one server.
 #[derive(Debug)]
 struct Server {
     address: Address,
     state: State,
-    /// The latest binding it gave, of which the numbers below count on.
+    /// The latest binding that the server granted. Request and notification numbers are per binding.
     latest: Binding,
-    /// The number of its next request.
+    /// Sequence number of the next request.
     next_number: u64,
-    /// The number of its next notice.
+    /// Sequence number of the next notification.
     next_notice: u64,
-    /// Requests that are open, by number.
+    /// Outstanding requests, by sequence number.
     open: BTreeMap<u64, CallId>,
-    /// When it is told next that the client lives.
+    /// When the next keepalive is due.
     alive: Option<Time>,
-    /// It was slow to answer: until then it gets nothing that another can do.
+    /// After a slow response, other servers are preferred until this time.
     suspect: Option<Time>,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Not asked.
+    /// No binding has been requested.
     Idle,
-    /// Asked for a binding.
+    /// A bind request is outstanding.
     Asking {
         retry: Time,
         backoff: Duration,
         tries: u32,
     },
-    /// It may be used.
+    /// The server is bound and usable.
     Bound(Binding),
-    /// It does not answer: it is asked again when there is no other, or after this.
+    /// The server is unresponsive. It is retried after this time, or earlier if there is no alternative.
     Silent(Time),
-    /// It said no.
+    /// The server refused the binding.
     Refused(BindError),
 }
 
-/// The core.
+/// The RPC client state machine.
 #[derive(Debug)]
 pub struct Client {
     settings: Settings,
@@ -83,23 +83,23 @@ pub struct Client {
     identity: u64,
     epoch: u64,
     servers: Vec<Server>,
-    /// The server that is first asked for the next call.
+    /// Round-robin position: the server to try first for the next call.
     turn: usize,
     calls: BTreeMap<CallId, Call>,
     next_call: CallId,
-    /// When something has to be looked at.
+    /// Deadlines and retransmission times of outstanding calls.
     timers: BTreeSet<(Time, CallId)>,
-    /// Calls that wait for a server.
+    /// Calls waiting for a usable server.
     waiting: BTreeSet<CallId>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
 
-/// How long a server that did not answer is left alone.
+/// How long an unresponsive server is avoided.
 const SILENCE: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// A client, in its incarnation `epoch`, of servers that have not been asked for bindings.
+    /// Creates incarnation `epoch` of a client. The servers are bound on demand.
     pub fn new(
         settings: Settings,
         interface: &'static Interface,
@@ -127,7 +127,7 @@ impl Client {
         client
     }
 
-    /// A client of one server with which a binding was agreed on before.
+    /// Creates a client for a single server, with a binding agreed out of band.
     pub fn bound(
         settings: Settings,
         interface: &'static Interface,
@@ -139,7 +139,7 @@ impl Client {
         client
     }
 
-    /// One more server, as a binder tells.
+    /// Adds a server, such as one found through a name service.
     pub fn add_server(&mut self, address: Address) {
         if self.servers.iter().any(|server| server.address == address) {
             return;
@@ -156,20 +156,20 @@ impl Client {
         });
     }
 
-    /// Its interface.
+    /// Returns the interface that this client calls.
     pub fn interface(&self) -> &'static Interface {
         self.interface
     }
 
-    /// Calls that have not ended.
+    /// Returns the number of outstanding calls.
     pub fn open_calls(&self) -> usize {
         self.calls.len()
     }
 
-    /// Begins a call of an operation that has a reply.
+    /// Starts a call to an operation that has a reply.
     ///
     /// # Errors
-    /// Too many are open, or there is no server to ask.
+    /// Too many calls are outstanding, or no server is usable.
     pub fn call(&mut self, now: Time, operation: u16, arguments: Vec<u8>) -> Result<CallId, CallError> {
         let row = self.row(operation)?;
         if self.calls.len() >= self.settings.calls_max {
@@ -223,20 +223,20 @@ impl Client {
         Ok(())
     }
 
-    /// Gives a call up; it ends with [`CallError::Cancelled`] unless it has ended already.
+    /// Cancels a call. It completes with [`CallError::Cancelled`] unless it has already completed.
     pub fn cancel(&mut self, now: Time, call: CallId) {
         self.give_up(call, CallError::Cancelled);
         self.assign_waiting(now);
     }
 
-    /// The connection to a server is no more: nothing that it was asked will be answered.
+    /// Handles the loss of the connection to a server, whose outstanding requests will get no reply.
     pub fn server_lost(&mut self, now: Time, address: Address) {
         if let Some(index) = self.servers.iter().position(|server| server.address == address) {
             self.lose(now, index);
         }
     }
 
-    /// A message has come. Those that make no sense, or come too late, are dropped.
+    /// Processes a message from a server. Invalid and stale messages are dropped.
     pub fn handle(&mut self, now: Time, from: Address, message: &Envelope<'_>) {
         let Some(index) = self.servers.iter().position(|server| server.address == from) else {
             return;
@@ -257,7 +257,7 @@ impl Client {
         }
     }
 
-    /// Does what is due.
+    /// Handles all expired timers.
     pub fn handle_time(&mut self, now: Time) {
         while let Some(&(time, id)) = self.timers.first() {
             if time > now {
@@ -271,7 +271,7 @@ impl Client {
         }
     }
 
-    /// When [`Client::handle_time`] has something to do.
+    /// Returns when [`Client::handle_time`] is next due.
     pub fn next_time(&self) -> Option<Time> {
         let calls = self.timers.first().map(|(time, _)| *time);
         let servers = self.servers.iter().filter_map(|server| match server.state {
@@ -282,12 +282,12 @@ impl Client {
         calls.into_iter().chain(servers).min()
     }
 
-    /// The next message to be sent.
+    /// Dequeues the next message to send.
     pub fn next_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The next call that has ended.
+    /// Dequeues the next completed call.
     pub fn next_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -296,7 +296,7 @@ impl Client {
         self.interface.operation(operation).ok_or(CallError::Rejected)
     }
 
-    /// Why no server will ever take a call.
+    /// Returns an error if no server can ever accept a call.
     fn hopeless(&self) -> Option<CallError> {
         let mut why = None;
         for server in &self.servers {
@@ -319,7 +319,7 @@ impl Client {
         }
     }
 
-    /// Sends a call to a server whose turn it is, or asks servers for bindings.
+    /// Sends a call to the next usable server, or queues it and requests a binding.
     fn assign(&mut self, now: Time, id: CallId) {
         let count = self.servers.len();
         let order: Vec<usize> = (0..count).map(|step| (self.turn + step) % count).collect();
@@ -330,7 +330,7 @@ impl Client {
                     && !(trusted && self.servers[index].suspect.is_some_and(|until| until > now))
             })
         };
-        // One that is to be asked, or is being asked, comes before one that is slow.
+        // Prefer binding to another server over using a slow one.
         let others = |server: &Server| matches!(server.state, State::Idle | State::Asking { .. });
         let usable = match ready(true) {
             None if !self.servers.iter().any(others) => ready(false),
@@ -354,7 +354,7 @@ impl Client {
         self.find_server(now, &order);
     }
 
-    /// Asks a server for a binding, if none is being asked.
+    /// Sends a bind request to a server, unless one is outstanding or a responsive server is bound.
     fn find_server(&mut self, now: Time, order: &[usize]) {
         let asking = |server: &Server| match server.state {
             State::Asking { .. } => true,
@@ -396,7 +396,8 @@ impl Client {
         });
     }
 
-    /// A server remembers only so much: its oldest open request must not be too old.
+    /// Returns true if the server can take another request. Its reply cache is bounded, so the oldest
+    /// outstanding request must not lag too far behind.
     fn has_room(&self, index: usize) -> bool {
         let server = &self.servers[index];
         let oldest = server
@@ -414,7 +415,7 @@ impl Client {
             .map_or(server.next_number, |(number, _)| *number)
     }
 
-    /// Sends a call to where its place is, once more or for the first time.
+    /// Transmits or retransmits a call to its assigned server.
     fn send(&mut self, now: Time, id: CallId) {
         let retry = self.retry_times();
         let lease = self.settings.lease;
@@ -531,12 +532,12 @@ impl Client {
             return;
         }
         match outcome {
-            // An old answer: bindings only grow.
+            // A stale reply: binding ids only increase.
             Ok(binding) if *binding < self.servers[index].latest => {}
             Ok(binding) => {
                 let server = &mut self.servers[index];
                 server.state = State::Bound(*binding);
-                // The server may remember this one; then it remembers its numbers too.
+                // If the binding is unchanged, the server still knows its sequence numbers, so keep them.
                 if server.latest != *binding {
                     server.latest = *binding;
                     server.next_number = 1;
@@ -562,7 +563,7 @@ impl Client {
         }
     }
 
-    /// There may be room for calls that wait for it.
+    /// Tries again to assign the calls that are waiting for a server.
     fn assign_waiting(&mut self, now: Time) {
         for id in self.waiting.clone() {
             self.assign(now, id);
@@ -591,7 +592,7 @@ impl Client {
         };
         match outcome {
             Ok(result) => self.finish(id, Ok(result.to_vec())),
-            // It is sent again when its time comes, if it ever is.
+            // The call's retry timer, if it has one, will retransmit it.
             Err(Refusal::Busy) if self.retry_times().is_some() => {}
             Err(Refusal::Busy) => self.finish(id, Err(CallError::Busy)),
             Err(_) => self.finish(id, Err(CallError::Rejected)),
@@ -599,7 +600,8 @@ impl Client {
         self.assign_waiting(now);
     }
 
-    /// A server knows this client no more: what may have been executed there fails, what may be repeated is.
+    /// Handles the loss of a server's binding. Calls that are safe to repeat are retried; the rest fail,
+    /// since they may have been executed.
     fn lose(&mut self, now: Time, index: usize) {
         self.servers[index].state = match self.settings.transport {
             Transport::Ordered => State::Silent(Time::MAX),
@@ -608,7 +610,7 @@ impl Client {
         self.move_all(now, index);
     }
 
-    /// Takes the open calls from a server that is used no longer.
+    /// Reassigns or fails all outstanding calls to a lost server.
     fn move_all(&mut self, now: Time, index: usize) {
         let open = std::mem::take(&mut self.servers[index].open);
         for id in open.into_values() {
@@ -631,7 +633,7 @@ impl Client {
         }
     }
 
-    /// Has another server do what this one does not answer.
+    /// Moves a call from an unresponsive server to another server.
     fn move_call(&mut self, now: Time, id: CallId) {
         self.tell_unwanted(id);
         let Some(call) = self.calls.get_mut(&id) else {
@@ -644,13 +646,13 @@ impl Client {
         self.assign(now, id);
     }
 
-    /// Ends a call from this side.
+    /// Fails a call locally and cancels it on the server.
     fn give_up(&mut self, id: CallId, why: CallError) {
         self.tell_unwanted(id);
         self.finish(id, Err(why));
     }
 
-    /// Tells the server that it need not go on with a call.
+    /// Sends a cancellation to the call's server.
     fn tell_unwanted(&mut self, id: CallId) {
         if let Some((index, number)) = self.calls.get(&id).and_then(|call| call.place)
             && let State::Bound(binding) = self.servers[index].state

@@ -1,8 +1,9 @@
-//! Both cores on one connection that is ordered and exactly once, for threads.
+//! A thread-safe RPC client and server on one ordered, exactly-once connection.
 //!
-//! Which interfaces the sides have they tell each other as they greet. A thread that reads the connection gives what comes to
-//! [`Endpoint::receive`]; results are handed on there, in the order of the connection. What a thread sends goes out before
-//! the call that sends it returns, so it keeps its place among everything else that the thread sends on the same connection.
+//! The two sides exchange their interface lists during their handshake. A thread that reads the connection
+//! passes each message to [`Endpoint::receive`], which delivers results in connection order. A message is
+//! handed to the connection before the sending method returns, so it stays in order with everything else that
+//! the thread sends on that connection.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -22,51 +23,51 @@ use crate::server::{Event, ExecutionId, Server};
 use crate::stages::{Stage, mark};
 use crate::{CallError, Settings, Time, stub};
 
-/// Takes whole messages to the peer.
+/// A transport that delivers whole messages to the peer.
 pub trait Connection: Send + Sync + 'static {
-    /// Sends one; returns when its place in the order is certain.
+    /// Sends a message. Returns once its position in the connection's order is fixed.
     fn send(&self, message: &[u8]) -> Result<(), CallError>;
 }
 
-/// What is done with a call's result, by the thread that reads the connection.
+/// Callback that receives a call's result, on the thread that reads the connection.
 pub type Continuation = Box<dyn FnOnce(Result<Vec<u8>, CallError>) + Send>;
 
-/// What a client's stub needs.
+/// The backend that generated client stubs make their calls through.
 pub trait Caller: Clone {
-    /// Begins a call; `then` is called once, with its result.
+    /// Starts a call. `then` is invoked once, with the result.
     fn begin(&self, operation: u16, arguments: Vec<u8>, then: Continuation) -> Result<CallId, CallError>;
 
     /// Sends a call that has no reply.
     fn notify(&self, operation: u16, arguments: &[u8]) -> Result<(), CallError>;
 
-    /// Gives a call up.
+    /// Cancels a call.
     fn cancel(&self, call: CallId);
 
-    /// Ends calls whose time is over; how long until the next one's is.
+    /// Fails calls that have timed out and returns the time until the next deadline.
     fn tick(&self) -> Option<Duration>;
 }
 
-/// The peer broke the rules, or what it asks for cannot be done: the connection has to be ended.
+/// An invalid or unserviceable message from the peer. The connection must be closed.
 #[derive(Debug, Error)]
 pub enum ReceiveError {
-    /// Not a message.
+    /// The message cannot be decoded.
     #[error("unreadable RPC message")]
     Garbled,
-    /// A request that nobody may send.
+    /// The message violates the protocol.
     #[error("duplicate request, wrong interface or unknown operation")]
     Violation,
 }
 
-/// What stubs of servers come to.
+/// Error from a generated server stub.
 #[derive(Debug, Error)]
 pub enum DispatchError<F> {
-    /// There is no such operation, or its arguments make no sense.
+    /// The operation is unknown, or its arguments cannot be decoded.
     #[error("operation {operation}: unreadable arguments")]
     Arguments {
-        /// Its number.
+        /// The operation number.
         operation: u16,
     },
-    /// The server's own.
+    /// A fatal error returned by the server implementation.
     #[error("{0}")]
     Fault(F),
     /// The result could not be sent.
@@ -74,7 +75,7 @@ pub enum DispatchError<F> {
     Call(#[from] CallError),
 }
 
-/// Both cores, and what belongs to open calls.
+/// One side of an RPC connection: the client and server state machines and their outstanding calls.
 pub struct Endpoint<C> {
     connection: C,
     started: Instant,
@@ -83,10 +84,10 @@ pub struct Endpoint<C> {
 
 struct Inner {
     server: Server,
-    /// In the order in which they were asked for, each with the binding in which it is used.
+    /// The binding and client for each imported interface, in the order passed to `new`.
     imports: Vec<(u64, Client)>,
     continuations: HashMap<(usize, CallId), Continuation>,
-    /// Executions whose callers may give them up.
+    /// Cancellation flags of the requests being executed.
     unwanted: HashMap<ExecutionId, Arc<AtomicBool>>,
     over: Option<String>,
 }
@@ -97,10 +98,10 @@ impl<C> fmt::Debug for Endpoint<C> {
     }
 }
 
-/// The only peer of a connection.
+/// The address used for a connection's only peer.
 const PEER: u64 = 0;
 
-/// Where an interface of the peer's is used.
+/// A handle for calling one of the peer's interfaces.
 pub struct Remote<C> {
     endpoint: Arc<Endpoint<C>>,
     import: usize,
@@ -124,19 +125,19 @@ impl<C> fmt::Debug for Remote<C> {
     }
 }
 
-/// Whether all that this side needs is among what the peer offers.
+/// Checks that the peer offers all required interfaces.
 ///
 /// # Errors
-/// The first interface that is not.
+/// Reports the first interface that is missing or has a different version.
 pub fn agree(needs: &[&'static Interface], offers: &[Offer]) -> Result<(), BindError> {
     needs.iter().try_for_each(|need| need.find(offers).map(drop))
 }
 
 impl<C: Connection> Endpoint<C> {
-    /// An endpoint that serves `exports` and uses `imports`, which the peer offers.
+    /// Creates an endpoint that serves `exports` and calls the peer's `imports`.
     ///
     /// # Errors
-    /// The peer does not have what is needed.
+    /// An imported interface is not among the peer's `offers`.
     pub fn new(
         connection: C,
         exports: &[&'static Interface],
@@ -168,7 +169,7 @@ impl<C: Connection> Endpoint<C> {
         }))
     }
 
-    /// The peer's interface that was named at this place of `imports`.
+    /// Returns a handle for the interface at index `import` of `imports`.
     pub fn remote(self: &Arc<Self>, import: usize) -> Remote<C> {
         Remote {
             endpoint: Arc::clone(self),
@@ -176,10 +177,11 @@ impl<C: Connection> Endpoint<C> {
         }
     }
 
-    /// A message has come. Gives what is to be executed; results go to who waits for them.
+    /// Processes a message from the peer. A request is returned for execution; a reply is delivered to its
+    /// waiting caller.
     ///
     /// # Errors
-    /// The peer cannot be talked to.
+    /// The message is undecodable or violates the protocol.
     pub fn receive(self: &Arc<Self>, bytes: &[u8]) -> Result<Option<Execution>, ReceiveError> {
         mark(Stage::Dispatched);
         let message = Envelope::decode(bytes).map_err(|_| ReceiveError::Garbled)?;
@@ -219,7 +221,7 @@ impl<C: Connection> Endpoint<C> {
     fn requested(self: &Arc<Self>, now: Time, message: &Envelope<'_>) -> Result<Execution, ReceiveError> {
         let mut inner = self.lock();
         inner.server.handle(now, PEER, message);
-        // On this transport there is nothing to refuse but what nobody should have sent.
+        // On an ordered transport, the server refuses only requests that violate the protocol.
         if inner.server.next_transmit().is_some() {
             while inner.server.next_transmit().is_some() {}
             return Err(ReceiveError::Violation);
@@ -251,7 +253,7 @@ impl<C: Connection> Endpoint<C> {
         })
     }
 
-    /// The connection is at its end: all open calls fail.
+    /// Marks the connection as closed and fails all outstanding calls.
     pub fn close(&self, why: &str) {
         let now = self.started.elapsed();
         let mut ended = Vec::new();
@@ -271,7 +273,7 @@ impl<C: Connection> Endpoint<C> {
         }
     }
 
-    /// Open calls of this side, and executions for the other.
+    /// Returns the numbers of outstanding outgoing calls and of incoming requests being executed.
     pub fn open(&self) -> (usize, usize) {
         let inner = self.lock();
         let calls = inner.imports.iter().map(|(_, client)| client.open_calls()).sum();
@@ -284,7 +286,7 @@ impl<C: Connection> Endpoint<C> {
 }
 
 impl Inner {
-    /// Calls that have ended, with those who wait for them.
+    /// Takes a client's completed calls, with their callbacks.
     fn ended(&mut self, import: usize) -> Vec<(Continuation, Result<Vec<u8>, CallError>)> {
         let mut ended = Vec::new();
         while let Some(event) = self.imports[import].1.next_event() {
@@ -295,7 +297,7 @@ impl Inner {
         ended
     }
 
-    /// What a client has to send; nobody else's is among it.
+    /// Drains one client's outgoing messages. They all stem from the current lock holder.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()
@@ -332,7 +334,7 @@ impl<C: Connection> Caller for Remote<C> {
             let sent = endpoint.connection.send(&message);
             mark(Stage::Sent);
             if let Err(error) = sent {
-                // If its continuation has been called meanwhile, that was the answer.
+                // If the callback has already run, it reported the outcome, so return no error.
                 let mut inner = endpoint.lock();
                 let unused = inner.continuations.remove(&(self.import, call));
                 inner.imports[self.import]
@@ -392,7 +394,7 @@ impl<C: Connection> Caller for Remote<C> {
     }
 }
 
-/// A call whose result is awaited. Dropped, it is cancelled.
+/// A call whose result is outstanding. Dropping it cancels the call.
 pub struct Pending<T, C: Caller> {
     caller: C,
     call: CallId,
@@ -416,7 +418,7 @@ struct Slot {
 }
 
 impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
-    /// Begins a call.
+    /// Starts a call.
     #[doc(hidden)]
     pub fn begin(caller: &C, operation: u16, arguments: Vec<u8>) -> Result<Self, CallError> {
         let slot = Arc::new(Slot::default());
@@ -434,7 +436,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
         })
     }
 
-    /// The result, if it has come.
+    /// Returns the result if it has arrived, without blocking.
     pub fn poll(&mut self) -> Option<Result<T, CallError>> {
         self.caller.tick();
         let result = self
@@ -446,7 +448,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
         result.map(|result| result.and_then(|bytes| stub::decode(&bytes)))
     }
 
-    /// Waits for the result, as long as the operation's time-out says.
+    /// Blocks until the result arrives or the operation's timeout expires.
     pub fn wait(mut self) -> Result<T, CallError> {
         loop {
             if let Some(result) = self.poll() {
@@ -468,7 +470,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
         }
     }
 
-    /// Waits at most so long; gives itself back if there is no result yet.
+    /// Blocks for at most `limit`. Returns `Err(self)` if the result has not arrived by then.
     pub fn wait_for(mut self, limit: Duration) -> Result<Result<T, CallError>, Self> {
         let deadline = Instant::now() + limit;
         loop {
@@ -498,12 +500,12 @@ impl<T, C: Caller> Drop for Pending<T, C> {
     }
 }
 
-/// An operation that the peer asks for.
+/// A request from the peer, ready to be dispatched.
 #[derive(Debug)]
 pub struct Execution {
-    /// Which of this side's interfaces.
+    /// Index of the interface among this side's exports.
     pub interface: usize,
-    /// Which operation.
+    /// The operation number.
     pub operation: u16,
     arguments: Vec<u8>,
     answer: Option<RawAnswer>,
@@ -518,7 +520,7 @@ impl Execution {
         })
     }
 
-    /// Where the result goes.
+    /// Takes the handle for sending the reply.
     #[doc(hidden)]
     pub fn answer<T, F>(&mut self) -> Result<Answer<T>, DispatchError<F>> {
         let raw = self.answer.take().ok_or(DispatchError::Arguments {
@@ -554,7 +556,7 @@ impl<C: Connection> Completer for Endpoint<C> {
 }
 
 struct RawAnswer {
-    /// None once it was given.
+    /// The endpoint that sends the reply; `None` once it has been sent.
     completer: Option<Arc<dyn Completer>>,
     execution: ExecutionId,
     unwanted: Arc<AtomicBool>,
@@ -568,14 +570,14 @@ impl fmt::Debug for RawAnswer {
 
 impl Drop for RawAnswer {
     fn drop(&mut self) {
-        // The caller must not wait for ever.
+        // Reject the call, so that the caller does not wait forever.
         if let Some(completer) = self.completer.take() {
             let _ = completer.complete(self.execution, Err(Refusal::Rejected));
         }
     }
 }
 
-/// Where the result of an operation goes. If it is dropped, the call fails.
+/// A handle for sending an operation's result. Dropping it unused fails the call.
 #[derive(Debug)]
 pub struct Answer<T> {
     raw: RawAnswer,
@@ -592,7 +594,7 @@ impl<T: Serialize> Answer<T> {
         }
     }
 
-    /// Whether the caller has given the call up.
+    /// Returns true if the caller has cancelled the call.
     pub fn is_unwanted(&self) -> bool {
         self.raw.unwanted.load(Ordering::Acquire)
     }

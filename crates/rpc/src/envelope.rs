@@ -1,90 +1,90 @@
-//! The messages of calls.
+//! RPC message formats.
 
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::CallError;
 use crate::interface::BindError;
 
-/// A binding: what a server calls a client that uses one of its interfaces. The numbers only grow, also
-/// over a crash, so that a request for an earlier incarnation of the server is known as such.
+/// The id that a server assigns to one client's use of one interface. Ids only increase, even across crashes,
+/// so requests for an earlier incarnation of the server can be recognized.
 pub type Binding = u64;
 
-/// One message.
+/// An RPC message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Envelope<'a> {
-    /// A client wants an interface.
+    /// A client's request to use an interface.
     Bind {
-        /// Who it is.
+        /// The client's identity.
         client: u64,
-        /// Its incarnation; those that were earlier are no more.
+        /// The client's incarnation number, which supersedes all earlier ones.
         epoch: u64,
-        /// Which interface.
+        /// The interface name.
         name: &'a str,
-        /// In which version.
+        /// The required interface version.
         version: u32,
     },
-    /// The server's answer.
+    /// The server's reply to `Bind`.
     Bound {
-        /// The epoch that it answers.
+        /// The epoch from the bind request.
         epoch: u64,
-        /// The interface that it answers.
+        /// The interface name from the bind request.
         name: &'a str,
-        /// The binding.
+        /// The granted binding, or the reason for refusal.
         outcome: Result<Binding, BindError>,
     },
-    /// A call.
+    /// A call that expects a reply.
     Request {
-        /// Whose.
+        /// The caller's binding.
         binding: Binding,
-        /// Counted by the client, in each binding from 1.
+        /// Sequence number assigned by the client, starting at 1 in each binding.
         number: u64,
-        /// All calls of lower numbers have ended for the client.
+        /// The client has finished with all requests numbered below this.
         floor: u64,
-        /// Which operation.
+        /// The operation number.
         operation: u16,
-        /// Its arguments, marshalled.
+        /// The marshalled arguments.
         #[serde(with = "serde_bytes")]
         arguments: &'a [u8],
     },
-    /// A call without a reply.
+    /// A notification: a call without a reply.
     Notice {
-        /// Whose.
+        /// The caller's binding.
         binding: Binding,
-        /// Counted by the client, apart from requests.
+        /// Sequence number assigned by the client, independent of request numbers.
         number: u64,
-        /// Which operation.
+        /// The operation number.
         operation: u16,
-        /// Its arguments, marshalled.
+        /// The marshalled arguments.
         #[serde(with = "serde_bytes")]
         arguments: &'a [u8],
     },
     /// The reply to a request.
     Reply {
-        /// Of the request.
+        /// The request's binding.
         binding: Binding,
-        /// Of the request.
+        /// The request's sequence number.
         number: u64,
-        /// The result, marshalled.
+        /// The marshalled result, or the reason for refusal.
         #[serde(borrow, serialize_with = "whole")]
         outcome: Result<&'a [u8], Refusal>,
     },
-    /// The caller does not want the result any more.
+    /// Cancels a request whose result the caller no longer needs.
     Cancel {
-        /// Of the request.
+        /// The request's binding.
         binding: Binding,
-        /// Of the request.
+        /// The request's sequence number.
         number: u64,
     },
-    /// The client lives, and this is its floor.
+    /// A client keepalive, which also acknowledges finished requests.
     Alive {
-        /// Whose.
+        /// The client's binding.
         binding: Binding,
-        /// As in a request.
+        /// The client has finished with all requests numbered below this.
         floor: u64,
     },
 }
 
-/// Marshals a result in one piece: serde takes a slice byte by byte.
+/// Serializes a result as one byte string; by default serde handles a slice byte by byte.
 fn whole<S: Serializer>(outcome: &Result<&[u8], Refusal>, serializer: S) -> Result<S::Ok, S::Error> {
     outcome.map(serde_bytes::Bytes::new).serialize(serializer)
 }
@@ -92,16 +92,16 @@ fn whole<S: Serializer>(outcome: &Result<&[u8], Refusal>, serializer: S) -> Resu
 /// Why a request was not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The server knows no such binding (any more).
+    /// The binding is unknown to the server or has expired.
     Stranger,
-    /// No room.
+    /// The server has no capacity for the request.
     Busy,
-    /// There is no such operation, or its arguments make no sense.
+    /// The operation is unknown, or its arguments cannot be decoded.
     Rejected,
 }
 
 impl<'a> Envelope<'a> {
-    /// Reads a message; bytes left over are an error.
+    /// Decodes a message; trailing bytes are an error.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, CallError> {
         match postcard::take_from_bytes(bytes) {
             Ok((envelope, [])) => Ok(envelope),
@@ -109,9 +109,9 @@ impl<'a> Envelope<'a> {
         }
     }
 
-    /// Writes it.
+    /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
-        // Nothing in it can fail to be written: there are no maps, and lengths are known.
+        // Serialization cannot fail: there are no maps, and all lengths are known.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 }

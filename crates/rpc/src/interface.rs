@@ -1,52 +1,53 @@
-//! What an interface is.
+//! RPC interface descriptions and version matching.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How often an operation may be executed for one call.
+/// How many times an operation may be executed for one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Semantics {
-    /// Once or not at all; nobody finds out.
+    /// Executed once or not at all; a lost request is not retransmitted.
     Maybe,
-    /// Once or more often: it is idempotent.
+    /// Executed one or more times, so the operation must be idempotent.
     AtLeastOnce,
-    /// Once if the call succeeds, otherwise once or not at all.
+    /// Executed exactly once if the call succeeds, otherwise at most once.
     AtMostOnce,
 }
 
-/// One operation.
+/// The description of an RPC operation.
 #[derive(Debug, Clone, Copy)]
 pub struct Operation {
-    /// Its name.
+    /// The operation's name.
     pub name: &'static str,
-    /// How often it may be executed.
+    /// How many times the operation may be executed for one call.
     pub semantics: Semantics,
-    /// It has a reply. One that has none keeps its place among everything else that its caller sends.
+    /// Whether the operation has a reply. A call without a reply stays in order with everything else that its
+    /// caller sends.
     pub replies: bool,
-    /// Longest wait for the reply; `None`: as long as there is a server.
+    /// Timeout for the reply. With `None`, the call waits as long as there is a server.
     pub timeout: Option<Duration>,
 }
 
-/// An interface. Its operations are numbered as they stand.
+/// The description of an RPC interface. Operations are numbered in declaration order.
 #[derive(Debug, Clone, Copy)]
 pub struct Interface {
-    /// Its name, the same for all versions.
+    /// The interface name, the same for all versions.
     pub name: &'static str,
-    /// Both sides must have the same.
+    /// The interface version, which must be equal on both sides.
     pub version: u32,
-    /// The operations.
+    /// The operations, indexed by operation number.
     pub operations: &'static [Operation],
 }
 
 impl Interface {
-    /// An operation by its number.
+    /// Looks up an operation by its number.
     pub fn operation(&self, number: u16) -> Option<&'static Operation> {
         self.operations.get(usize::from(number))
     }
 
-    /// What a server says of it.
+    /// Returns the name and version that a server advertises for this interface.
     pub fn offer(&self) -> Offer {
         Offer {
             name: self.name.to_owned(),
@@ -54,10 +55,10 @@ impl Interface {
         }
     }
 
-    /// Finds it among what a peer offers: its place there, which is its number.
+    /// Returns this interface's index in a peer's `offers`, which serves as its binding id.
     ///
     /// # Errors
-    /// It is not offered, or in another version.
+    /// The peer does not offer the interface, or offers a different version.
     pub fn find(&self, offers: &[Offer]) -> Result<u64, BindError> {
         let same_name = |offer: &&Offer| offer.name == self.name;
         if let Some(place) = offers.iter().position(|offer| *offer == self.offer()) {
@@ -76,43 +77,43 @@ impl Interface {
     }
 }
 
-/// An interface that a server has.
+/// An interface that a server advertises.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Offer {
-    /// Its name.
+    /// The interface name.
     pub name: String,
-    /// Its version.
+    /// The interface version.
     pub version: u32,
 }
 
-/// Why a client and a server do not come together.
+/// The reason a client cannot bind to a server.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum BindError {
-    /// Nobody has it.
+    /// The server does not offer the interface.
     #[error("the other side has no interface {name}")]
     Unknown {
-        /// The interface.
+        /// The interface name.
         name: String,
     },
-    /// Another version.
+    /// The server offers a different version of the interface.
     #[error("the other side has version {theirs} of interface {name}, this side needs version {ours}")]
     Version {
-        /// The interface.
+        /// The interface name.
         name: String,
-        /// What the client has.
+        /// The client's version.
         ours: u32,
-        /// What the server has.
+        /// The server's version.
         theirs: u32,
     },
-    /// A later incarnation of the same client has been there.
+    /// The server has already seen a later incarnation of this client.
     #[error("this is incarnation {ours} of a client that is at incarnation {theirs} already")]
     Stale {
         /// The client's epoch.
         ours: u64,
-        /// The latest that the server knows.
+        /// The client's latest epoch known to the server.
         theirs: u64,
     },
-    /// The server has a list of clients, and this one is not on it.
+    /// The client is not on the server's allowlist.
     #[error("the server does not admit this client")]
     NotAdmitted,
     /// The server has too many clients.

@@ -1,20 +1,22 @@
-//! Calls between machines, with stated failure semantics.
+//! Remote procedure calls with explicit failure semantics.
 //!
-//! An interface is written once, as a trait with attributes ([`interface`]); its client's and its server's stubs are generated.
-//! Under them are cores without I/O or clocks, which are given the time and what has come, and give what is to be sent:
+//! An interface is written once, as a trait with attributes ([`interface`]), from which the client and server
+//! stubs are generated. Beneath the stubs are state machines without I/O or clocks, which take the time and
+//! incoming messages and produce outgoing messages.
 //!
-//! * [`interface`](mod@interface): what an interface is: operations, each with its [`Semantics`], and how versions are agreed on.
-//! * [`envelope`]: the messages.
-//! * [`client`]: the table of a client's calls: retransmission, other servers, time-outs, cancellation.
-//! * [`server`]: what a server has to execute, and the replies it remembers.
-//! * [`stages`]: where the time of a call goes.
-//! * [`endpoint`]: both cores on one ordered connection, for threads.
+//! * [`interface`](mod@interface): interface descriptions: operations, their [`Semantics`], and version
+//!   matching.
+//! * [`envelope`]: message formats.
+//! * [`client`]: a client's call table: retransmission, failover, timeouts, cancellation.
+//! * [`server`]: a server's request tracking and reply cache.
+//! * [`stages`]: per-stage timing of a call.
+//! * [`endpoint`]: a thread-safe client and server on one ordered connection.
 //!
-//! | semantics | executed | after a lost message | after the server's crash |
+//! | semantics | executed | after a lost message | after a server crash |
 //! |---|---|---|---|
-//! | `maybe` | 0 or 1 times | nothing is done | nothing is done |
-//! | `at_least_once` | 1 or more times | sent again, in the end to another server | sent again |
-//! | `at_most_once` | 0 or 1 times, and once if it succeeds | sent again; the server remembers its replies | the call fails |
+//! | `maybe` | 0 or 1 times | no retry | no retry |
+//! | `at_least_once` | 1 or more times | retransmitted, eventually to another server | retransmitted |
+//! | `at_most_once` | 0 or 1 times; once if it succeeds | retransmitted; the server caches its replies | the call fails |
 
 #[cfg(test)]
 extern crate self as afield_rpc;
@@ -37,7 +39,7 @@ pub use afield_rpc_macros::interface;
 pub use endpoint::{Answer, Caller, DispatchError, Execution, Pending};
 pub use interface::{BindError, Interface, Offer, Operation, Semantics};
 
-/// What generated stubs need.
+/// Support code for generated stubs.
 #[doc(hidden)]
 pub mod stub {
     pub use postcard;
@@ -52,7 +54,7 @@ pub mod stub {
         postcard::to_stdvec(value).map_err(|_| CallError::Unmarshallable)
     }
 
-    /// Unmarshals; bytes left over are an error.
+    /// Unmarshals arguments or results; trailing bytes are an error.
     pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CallError> {
         match postcard::take_from_bytes(bytes) {
             Ok((value, [])) => Ok(value),
@@ -61,97 +63,100 @@ pub mod stub {
     }
 }
 
-/// A time on the owner's clock: since any moment, but always the same one.
+/// A timestamp on the caller's clock, relative to an arbitrary but fixed origin.
 pub type Time = Duration;
 
-/// Where a peer is, as the transport knows it.
+/// A peer's transport address.
 pub type Address = u64;
 
-/// A message that is to be sent.
+/// An outgoing message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
-    /// To whom.
+    /// The destination address.
     pub to: Address,
-    /// An [`envelope::Envelope`].
+    /// An encoded [`envelope::Envelope`].
     pub bytes: Vec<u8>,
 }
 
-/// Why a call has no result.
+/// The reason a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CallError {
-    /// There was no answer in time. It may have been executed.
+    /// No reply arrived in time. The call may have been executed.
     #[error("{operation}: no answer within {} ms", limit.as_millis())]
     TimedOut {
-        /// Which operation.
+        /// The operation's name.
         operation: &'static str,
-        /// Its limit.
+        /// The operation's timeout.
         limit: Duration,
     },
-    /// The server is not the one that got the call any more. It may have been executed.
+    /// The server that received the call is gone or has restarted. The call may have been executed.
     #[error("the server was lost during the call")]
     ServerLost,
-    /// The caller took it back. It may have been executed.
+    /// The caller cancelled the call, which may have been executed.
     #[error("the call was cancelled")]
     Cancelled,
-    /// There is no server of that interface, or none of that version.
+    /// No server accepts a binding for this interface and version.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// Too many calls are open.
+    /// Too many calls are outstanding.
     #[error("too many calls at a time")]
     TooMany,
-    /// The server has no room for the call. It was not executed.
+    /// The server is at capacity. The call was not executed.
     #[error("the server has too many calls")]
     Busy,
-    /// The server could make nothing of the arguments. It was not executed.
+    /// The server did not understand the call and did not execute it, or its handler dropped the `Answer`
+    /// without replying.
     #[error("the server did not understand the call")]
     Rejected,
-    /// The result makes no sense.
+    /// The result cannot be decoded.
     #[error("the result of the call is garbled")]
     Garbled,
-    /// The arguments cannot be sent.
+    /// The arguments cannot be serialized.
     #[error("the arguments of the call cannot be marshalled")]
     Unmarshallable,
-    /// The arguments are more than the transport takes at once.
+    /// The arguments exceed the transport's maximum message size.
     #[error("the arguments of the call are too large ({0} bytes)")]
     TooLarge(usize),
-    /// The transport did not take it.
+    /// The connection failed or was closed.
     #[error("the connection is closed: {0}")]
     Connection(String),
 }
 
-/// How a core behaves.
+/// Configuration of an RPC client or server.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// What the transport may do to messages.
+    /// The transport's delivery guarantees.
     pub transport: Transport,
-    /// Most calls that a client may have open, and requests that a server executes for one binding.
+    /// Maximum number of outstanding calls per client, and of concurrently executing requests per server
+    /// binding.
     pub calls_max: usize,
-    /// Most bytes of replies that a server remembers for one binding.
+    /// Maximum size in bytes of a server's reply cache for one binding.
     pub remembered_bytes_max: usize,
-    /// Most bindings of a server.
+    /// Maximum number of bindings per server.
     pub bindings_max: usize,
-    /// A server forgets a client that has said nothing for so long; `None`: the transport tells of its end.
+    /// Time after which a server drops a silent client's binding. `None` if the transport reports
+    /// disconnections.
     pub lease: Option<Duration>,
 }
 
-/// What a transport may do to messages.
+/// The delivery guarantees of a transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// Nothing: each arrives once, in order, or the connection has ended.
+    /// Each message arrives exactly once and in order, unless the connection ends.
     Ordered,
-    /// It may lose, double and reorder them.
+    /// Messages may be lost, duplicated or reordered.
     Datagram {
-        /// First wait for a reply before a message is sent again; doubled each time.
+        /// Initial retransmission timeout; doubles after each attempt.
         retry_first: Duration,
-        /// Longest wait.
+        /// Maximum retransmission timeout.
         retry_max: Duration,
-        /// A server that does not answer so many times is passed over for the next.
+        /// Number of unanswered transmissions before failing over to the next server.
         tries_per_server: u32,
     },
 }
 
 impl Settings {
-    /// For a connection that is ordered and exactly once.
+    /// Returns the settings for an ordered, exactly-once connection.
     pub fn ordered() -> Self {
         Self {
             transport: Transport::Ordered,
@@ -162,7 +167,7 @@ impl Settings {
         }
     }
 
-    /// For messages that may be lost.
+    /// Returns the settings for a lossy datagram transport.
     pub fn datagram() -> Self {
         Self {
             transport: Transport::Datagram {

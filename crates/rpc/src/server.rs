@@ -11,46 +11,46 @@ use crate::interface::{BindError, Interface, Semantics};
 use crate::window::Window;
 use crate::{Address, Settings, Time, Transmit, Transport};
 
-/// Something that is being executed.
+/// Identifies a request that is being executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ExecutionId {
-    /// For whom.
+    /// The caller's binding.
     pub binding: Binding,
-    /// Its request's number; 0 for one without a reply.
+    /// The request's sequence number; 0 for a notification.
     pub number: u64,
 }
 
-/// What a server is to do.
+/// An action that the server's owner must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Execute an operation, and then [`Server::complete`] it unless its number is 0.
+    /// Execute an operation, then call [`Server::complete`] unless it is a notification (number 0).
     Execute {
-        /// Which execution this is.
+        /// The id of this execution.
         execution: ExecutionId,
-        /// The client that asks.
+        /// The calling client's identity.
         client: u64,
-        /// Which of the server's interfaces.
+        /// Index of the interface in the server's list.
         interface: usize,
-        /// Which operation; there is one of that number.
+        /// The operation number, already validated.
         operation: u16,
-        /// Its arguments, marshalled.
+        /// The marshalled arguments.
         arguments: Vec<u8>,
     },
-    /// Nobody wants the result any more: end it if it can be ended. It is completed all the same.
+    /// The caller cancelled this execution. Abort it if possible; it must still be completed.
     Cancel(ExecutionId),
-    /// The client of these executions is no more: they are orphans. They need not be completed.
+    /// The client of these executions is gone. They need not be completed.
     Orphaned(Vec<ExecutionId>),
 }
 
-/// What a number stands for that is above the floor.
+/// The state of a request that is still executing or that the client may retransmit.
 #[derive(Debug)]
 enum Entry {
     Executing(Semantics),
-    /// Cancelled meanwhile.
+    /// Still executing, but cancelled by the client.
     Unwanted(Semantics),
-    /// The whole reply message.
+    /// Completed; holds the encoded reply for retransmission.
     Remembered(Vec<u8>),
-    /// Done, and no reply is remembered.
+    /// Completed, with no cached reply.
     Done,
 }
 
@@ -64,21 +64,21 @@ struct Bound {
     /// How many entries are executing.
     executing: usize,
     remembered_bytes: usize,
-    /// Numbers of notices, and on an ordered transport of requests.
+    /// Duplicate detection for notifications and, on an ordered transport, for requests.
     notices: Window,
     requests: Window,
     expires: Option<Time>,
 }
 
-/// The core.
+/// The RPC server state machine.
 #[derive(Debug)]
 pub struct Server {
     settings: Settings,
     interfaces: Vec<&'static Interface>,
     bindings: HashMap<Binding, Bound>,
-    /// By client: its epoch, and its bindings by interface.
+    /// Maps each client to its epoch and its binding for each interface.
     clients: HashMap<u64, (u64, HashMap<usize, Binding>)>,
-    /// Only these may come; `None`: everybody.
+    /// The allowlist of clients; `None` admits all.
     admitted: Option<HashSet<u64>>,
     next_binding: Binding,
     transmits: VecDeque<Transmit>,
@@ -86,7 +86,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server in an incarnation of which there has never been another: its bindings are numbered above this.
+    /// Creates a server. `incarnation` must never be reused; it forms the upper 32 bits of the binding ids.
     pub fn new(settings: Settings, incarnation: u32, interfaces: Vec<&'static Interface>) -> Self {
         Self {
             settings,
@@ -100,32 +100,32 @@ impl Server {
         }
     }
 
-    /// From now on only these clients get bindings.
+    /// Restricts new bindings to the given clients.
     pub fn admit_only(&mut self, clients: impl IntoIterator<Item = u64>) {
         self.admitted = Some(clients.into_iter().collect());
     }
 
-    /// A binding on which both sides have agreed otherwise.
+    /// Adds a binding that both sides agreed on out of band.
     pub fn bind_as(&mut self, binding: Binding, address: Address, interface: usize) {
         self.insert(binding, address, 0, interface, None);
     }
 
-    /// How many bindings there are.
+    /// Returns the number of bindings.
     pub fn bindings(&self) -> usize {
         self.bindings.len()
     }
 
-    /// Bytes of replies that are remembered.
+    /// Returns the total size of the cached replies.
     pub fn remembered_bytes(&self) -> usize {
         self.bindings.values().map(|bound| bound.remembered_bytes).sum()
     }
 
-    /// How much is being executed.
+    /// Returns the number of requests being executed.
     pub fn executing(&self) -> usize {
         self.bindings.values().map(|bound| bound.executing).sum()
     }
 
-    /// A message has come. Those that make no sense, or come too late, are dropped.
+    /// Processes a message from a client. Invalid and stale messages are dropped.
     pub fn handle(&mut self, now: Time, from: Address, message: &Envelope<'_>) {
         match *message {
             Envelope::Bind {
@@ -171,8 +171,8 @@ impl Server {
         }
     }
 
-    /// An execution has ended, with this marshalled result; or its arguments made no sense. Nothing happens for one that is not
-    /// known (any more).
+    /// Completes an execution with its marshalled result or a refusal. Does nothing if the execution is
+    /// unknown.
     pub fn complete(&mut self, execution: ExecutionId, result: Result<&[u8], Refusal>) {
         let ExecutionId { binding, number } = execution;
         let ordered = self.settings.transport == Transport::Ordered;
@@ -217,7 +217,7 @@ impl Server {
         }
     }
 
-    /// Does what is due: leases that are over.
+    /// Drops the bindings whose leases have expired.
     pub fn handle_time(&mut self, now: Time) {
         let over: Vec<Binding> = self
             .bindings
@@ -230,17 +230,17 @@ impl Server {
         }
     }
 
-    /// When [`Server::handle_time`] has something to do.
+    /// Returns when [`Server::handle_time`] is next due.
     pub fn next_time(&self) -> Option<Time> {
         self.bindings.values().filter_map(|bound| bound.expires).min()
     }
 
-    /// The next message to be sent.
+    /// Dequeues the next message to send.
     pub fn next_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// What is to be done next.
+    /// Dequeues the next action to perform.
     pub fn next_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -289,11 +289,11 @@ impl Server {
             }
             let old: Vec<Binding> = of_client.values().copied().collect();
             if *known < epoch {
-                // Its earlier incarnation has left orphans.
+                // Executions for the client's previous incarnation become orphans.
                 for binding in old {
                     self.forget(binding);
                 }
-                // The epoch is remembered: what is still under way of the earlier one must not look new.
+                // Record the epoch, so that delayed messages from the previous incarnation are seen as stale.
                 self.clients.insert(client, (epoch, HashMap::new()));
             } else if let Some(binding) = of_client.get(&interface).copied() {
                 if let Some(bound) = self.bindings.get_mut(&binding) {
@@ -360,7 +360,7 @@ impl Server {
         }
     }
 
-    /// The binding, if it is this client's; it lives.
+    /// Returns the binding if it belongs to the sender, and renews its lease.
     fn known(&mut self, now: Time, from: Address, binding: Binding) -> Option<&mut Bound> {
         let lease = self.settings.lease;
         let bound = self
@@ -485,7 +485,7 @@ impl Server {
 }
 
 impl Bound {
-    /// The client has seen the end of everything below.
+    /// Discards the state of requests numbered below `floor`, which the client has finished with.
     fn raise_floor(&mut self, floor: u64) {
         if floor <= self.floor {
             return;
@@ -494,7 +494,7 @@ impl Bound {
         let below = self.entries.range(..floor).map(|(number, _)| *number);
         for number in below.collect::<Vec<_>>() {
             match self.entries.get(&number) {
-                // Its end has to find it.
+                // `complete` still needs this entry.
                 Some(Entry::Executing(_) | Entry::Unwanted(_)) => {}
                 Some(Entry::Remembered(reply)) => {
                     self.remembered_bytes -= reply.len();

@@ -1,7 +1,7 @@
-//! Where the time of a call goes: each side notes when a call passes a place on its way.
+//! Per-stage timing of RPCs: each side records a timestamp as a call passes each stage.
 //!
-//! Nothing is noted until somebody wants to know. A process notes one call at a time; who measures sees to it that there is no other,
-//! or takes medians.
+//! Recording is off until enabled. A process stores the timestamps of only one call at a time, so a benchmark
+//! must avoid concurrent calls or take medians.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,27 +9,27 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-/// A place that a call passes, on either side.
+/// A timing point in the processing of a call, on the client or the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Stage {
-    /// What is to be sent has been marshalled.
+    /// The arguments or result have been marshalled.
     Marshalled,
-    /// It has its number and its envelope.
+    /// The message has been numbered and wrapped in its envelope.
     Enveloped,
-    /// It has been encrypted, if that is done.
+    /// The message has been encrypted, if the link uses encryption.
     Encrypted,
-    /// The kernel has it.
+    /// The message has been passed to the kernel.
     Sent,
-    /// Something has come from the kernel.
+    /// Data has been read from the kernel.
     Arrived,
-    /// It has been decrypted, if that has to be done.
+    /// The data has been decrypted, if the link uses encryption.
     Decrypted,
-    /// It is known whom it is for.
+    /// The message has been routed to the RPC endpoint.
     Dispatched,
-    /// The operation begins.
+    /// The operation starts executing.
     Begun,
-    /// The operation has ended.
+    /// The operation has finished executing.
     Executed,
 }
 
@@ -38,18 +38,18 @@ const COUNT: usize = 9;
 static WANTED: AtomicBool = AtomicBool::new(false);
 static TIMES: [AtomicU64; COUNT] = [const { AtomicU64::new(0) }; COUNT];
 
-/// From now on places are noted.
+/// Enables the recording of stage timestamps.
 pub fn want() {
     WANTED.store(true, Ordering::Relaxed);
 }
 
-/// Nanoseconds since a moment of this process's own.
+/// Returns the nanoseconds elapsed since a process-local origin.
 pub fn now_ns() -> u64 {
     static START: OnceLock<Instant> = OnceLock::new();
     START.get_or_init(Instant::now).elapsed().as_nanos() as u64
 }
 
-/// The call is here now.
+/// Records the current time for `stage`, if recording is enabled.
 #[inline]
 pub fn mark(stage: Stage) {
     if WANTED.load(Ordering::Relaxed) {
@@ -57,39 +57,40 @@ pub fn mark(stage: Stage) {
     }
 }
 
-/// When a call was last at a place.
+/// Returns the latest timestamp of `stage`.
 pub fn time_ns(stage: Stage) -> u64 {
     TIMES[stage as usize].load(Ordering::Relaxed)
 }
 
-/// From one place to a later one; 0 if the later one has not been passed since.
+/// Returns the time between two stages, or 0 if `to` has not been reached since `from`.
 pub fn between_ns(from: Stage, to: Stage) -> u64 {
     time_ns(to).saturating_sub(time_ns(from))
 }
 
-/// What a server says of its part of a call, in nanoseconds. What follows the execution is that of the call before.
+/// Server-side timings of a call, in nanoseconds. The stages after execution are taken from the previous
+/// call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
-    /// Decrypting the request; 0 if it is not encrypted.
+    /// Time to decrypt the request; 0 without encryption.
     pub decrypt: u64,
-    /// Until it is known what is to be done.
+    /// Time to route the request to the RPC endpoint.
     pub dispatch: u64,
-    /// Until that begins.
+    /// Time from dispatch until the operation starts.
     pub begin: u64,
-    /// Doing it.
+    /// Time to execute the operation.
     pub execute: u64,
-    /// Marshalling the result.
+    /// Time to marshal the result.
     pub marshal: u64,
-    /// Putting it into its envelope.
+    /// Time to wrap the result in its envelope.
     pub envelope: u64,
-    /// Encrypting it; 0 if it is not encrypted.
+    /// Time to encrypt the reply; 0 without encryption.
     pub encrypt: u64,
-    /// Giving it to the kernel.
+    /// Time to pass the reply to the kernel.
     pub send: u64,
 }
 
 impl Served {
-    /// The present call up to its execution, and the one before from there.
+    /// Combines the current call's timings through execution with the reply timings in `before`.
     pub fn now(before: &Self) -> Self {
         let last = stage_before_dispatch();
         Self {
@@ -101,7 +102,7 @@ impl Served {
         }
     }
 
-    /// The sending of the call whose execution was the last.
+    /// Returns the reply timings of the most recently executed call.
     pub fn sent() -> Self {
         let (encrypt, send) = encrypt_and_send_ns();
         Self {
@@ -113,7 +114,7 @@ impl Served {
         }
     }
 
-    /// All of it.
+    /// Returns the sum of all stage timings.
     pub fn total(&self) -> u64 {
         [
             self.decrypt,
@@ -130,12 +131,12 @@ impl Served {
     }
 }
 
-/// When the message that was dispatched was there in clear.
+/// Returns the time at which the last dispatched message became available as plaintext.
 pub fn stage_before_dispatch() -> u64 {
     time_ns(Stage::Decrypted).max(time_ns(Stage::Arrived))
 }
 
-/// Of the message that was sent last.
+/// Returns the time spent encrypting and the time spent sending the most recent message.
 pub fn encrypt_and_send_ns() -> (u64, u64) {
     let encrypt = between_ns(Stage::Enveloped, Stage::Encrypted);
     let ready = time_ns(Stage::Encrypted).max(time_ns(Stage::Enveloped));

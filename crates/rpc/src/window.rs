@@ -1,14 +1,15 @@
-//! Which of the latest numbers have been seen.
+//! Sliding-window detection of duplicate sequence numbers.
 
-/// How far back it is known. On an ordered connection numbers are mixed up only by threads that send at the same time.
+/// Number of recent sequence numbers tracked. On an ordered connection, only threads that send concurrently
+/// can reorder them.
 const WIDTH: u64 = 1024;
 
-/// A bitmap that moves along.
+/// A sliding bitmap of recently seen sequence numbers.
 #[derive(Debug, Clone)]
 pub struct Window {
-    /// The highest number seen.
+    /// The highest sequence number seen.
     top: u64,
-    /// Number `n` at bit `n % WIDTH`.
+    /// Bit `n % WIDTH` is set if sequence number `n` has been seen.
     seen: [u64; (WIDTH / 64) as usize],
 }
 
@@ -22,7 +23,8 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Takes note of a number, from 1; false if it was seen before, or is too old for that to be known.
+    /// Records a sequence number, counted from 1. Returns false if it is a duplicate or older than the
+    /// window.
     pub fn take(&mut self, number: u64) -> bool {
         if number == 0 || number.saturating_add(WIDTH) <= self.top {
             return false;
@@ -63,7 +65,7 @@ mod tests {
             assert!(window.take(number), "{number}");
             assert!(!window.take(number), "{number}");
         }
-        // Too old to know.
+        // These numbers have left the window.
         assert!(!window.take(1));
         assert!(!window.take(2));
         assert!(window.take(4));

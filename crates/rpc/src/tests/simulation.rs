@@ -1,6 +1,8 @@
-//! Clients and servers on a network that loses, doubles and reorders, with partitions, crashes and clocks that drift.
+//! Simulates clients and servers on a network with loss, duplication, reordering, partitions, crashes and
+//! clock drift.
 //!
-//! Every run follows from its seed. `AFIELD_SIMULATION_SEED` replays one; `AFIELD_SIMULATION_RUNS` says how many there are.
+//! A seed determines each run. `AFIELD_SIMULATION_SEED` replays one run; `AFIELD_SIMULATION_RUNS` sets the
+//! number of runs.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -51,7 +53,7 @@ fn settings() -> Settings {
     }
 }
 
-/// A random sequence (xorshift).
+/// A xorshift pseudo-random number generator.
 struct Random(u64);
 
 impl Random {
@@ -71,21 +73,21 @@ impl Random {
     }
 }
 
-/// What can go wrong in a run.
+/// The faults injected in a run.
 #[derive(Clone, Copy, Debug)]
 struct Faults {
-    /// Of a thousand messages.
+    /// Messages lost and duplicated, per thousand.
     lost: u64,
     doubled: u64,
     crashes: bool,
     partitions: bool,
 }
 
-/// A clock that goes at its own rate.
+/// A simulated clock with its own offset and drift.
 #[derive(Clone, Copy)]
 struct Clock {
     offset_us: u64,
-    /// Of a thousand.
+    /// The clock's speed, in thousandths of the global clock's.
     rate: u64,
 }
 
@@ -132,20 +134,20 @@ enum Core {
 struct Node {
     core: Core,
     clock: Clock,
-    /// Which incarnation.
+    /// The incarnation number, incremented by each crash.
     life: u32,
-    /// The wake that is scheduled.
+    /// The time of the scheduled wakeup.
     wake_us: Option<u64>,
-    /// A client's open calls, with their arguments.
+    /// A client's outstanding calls, with their arguments.
     calls: HashMap<CallId, u64>,
 }
 
-/// What is known of a call.
+/// The recorded history of a call, used to check its semantics.
 #[derive(Default)]
 struct Truth {
     operation: u16,
     executed: u32,
-    /// How it ended; none if its client crashed.
+    /// The call's outcome; `None` if its client crashed.
     result: Option<Result<(), CallError>>,
     cancelled: bool,
 }
@@ -159,7 +161,7 @@ struct World {
     queue: BinaryHeap<Reverse<(u64, u64, Happening)>>,
     sequence: u64,
     truths: Vec<Truth>,
-    /// Pairs that hear nothing of each other.
+    /// The (sender, receiver) pairs whose messages are dropped.
     cut: Vec<(usize, usize)>,
     calm: bool,
     events: u64,
@@ -228,7 +230,7 @@ impl World {
             let client = Client::new(settings(), &INTERFACE, index as u64, u64::from(life), &servers);
             Core::Client(client)
         } else {
-            // Incarnations are never used twice, and bindings of different servers look alike.
+            // A server never reuses an incarnation, but different servers issue the same binding ids.
             Core::Server(Server::new(settings(), life, vec![&INTERFACE]))
         }
     }
@@ -239,7 +241,7 @@ impl World {
             .push(Reverse((self.now_us + after_us, self.sequence, what)));
     }
 
-    /// Runs so many events with faults, then without until all is quiet.
+    /// Runs `events` events with faults, then continues without faults until the queue is empty.
     fn run(&mut self, events: u64) {
         while let Some(Reverse((time, _, what))) = self.queue.pop() {
             self.now_us = time;
@@ -316,7 +318,7 @@ impl World {
                 if self.random.one_in(2) {
                     let count = self.nodes.len() as u64;
                     for _ in 0..1 + self.random.below(3) {
-                        // One direction at a time.
+                        // Each partition affects only one direction.
                         let pair = (
                             self.random.below(count) as usize,
                             self.random.below(count) as usize,
@@ -373,7 +375,7 @@ impl World {
         self.later(next, Happening::Calls { node });
     }
 
-    /// Takes a core's output, and sees to its next time.
+    /// Drains a state machine's output and schedules its next wakeup.
     fn settle(&mut self, node: usize) {
         let mut messages = Vec::new();
         let mut executions = Vec::new();
@@ -399,7 +401,7 @@ impl World {
                 client.next_time()
             }
             Core::Server(server) => {
-                // One reply more than the bound may come of each request that was let in below it.
+                // Each request admitted below the limit may add one reply beyond it.
                 let bound = 8 * (REMEMBERED_BYTES_MAX + CALLS_MAX * 64);
                 assert!(
                     server.remembered_bytes() <= bound,
@@ -485,7 +487,7 @@ impl World {
             match &node.core {
                 Core::Client(client) => assert_eq!(client.open_calls(), 0, "client {index} waits for ever"),
                 Core::Server(server) => {
-                    // Leases are over: nobody has said anything for long.
+                    // All leases have expired after the long silence.
                     assert_eq!((server.executing(), server.bindings()), (0, 0));
                     assert_eq!(server.remembered_bytes(), 0);
                 }
@@ -500,7 +502,7 @@ impl World {
                 Semantics::AtMostOnce if ended_well => assert_eq!(truth.executed, 1),
                 _ => {}
             }
-            // While its server lives, and nobody gives it up, every call ends well.
+            // Every call succeeds as long as its server is up and it is not cancelled.
             if gentle && row.timeout.is_none() && row.replies && !truth.cancelled {
                 assert!(
                     matches!(truth.result, Some(Ok(()) | Err(CallError::TooMany))),

@@ -1,4 +1,4 @@
-//! Generated stubs over a pair of queues.
+//! Tests the generated stubs over a pair of in-memory queues.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use crate::{Answer, CallError, DispatchError, interface};
 
 #[interface(name = "test.store", version = 3)]
 trait Store {
-    /// Adds and counts.
+    /// Stores a number and returns how many are stored.
     #[at_most_once]
     fn add(&self, number: u32) -> u32;
     #[at_least_once(timeout = "20s")]
@@ -112,7 +112,7 @@ fn pair() -> Pair {
 }
 
 impl Pair {
-    /// Serves what has been sent.
+    /// Executes all queued requests and delivers their replies.
     fn serve(&self) -> Result<(), DispatchError<&'static str>> {
         for message in self.to_far.try_iter() {
             if let Some(execution) = self.far.receive(&message).unwrap() {
@@ -142,7 +142,7 @@ fn calls_by_value_and_by_copy_and_restore() {
     pair.serve().unwrap();
     assert_eq!(*seen.lock().unwrap(), Some(Ok(1)));
     assert_eq!(*pair.memory.hints.lock().unwrap(), ["one"]);
-    // Another thread serves while this one waits.
+    // One thread blocks in the call while this one serves it.
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| {
             let mut buffer = vec![1, 2, 3];
@@ -205,7 +205,7 @@ fn a_peer_that_breaks_the_rules_is_found_out() {
         pair.far.receive(&message[..3]),
         Err(ReceiveError::Garbled)
     ));
-    // Every mutation is an error of one of the two kinds, an execution, or nothing.
+    // A mutated message must be rejected, executed or ignored, without a panic.
     let mut seed = 5u64;
     for _ in 0..20_000 {
         seed = seed
