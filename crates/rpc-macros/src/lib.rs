@@ -1,11 +1,11 @@
-//! `#[interface]`: stubs from a trait.
+//! The `#[interface]` macro, which generates RPC stubs from a trait.
 
 mod model;
 mod stubs;
 
 use proc_macro::TokenStream;
 
-/// Makes an interface of a trait. See `afield_rpc`.
+/// Defines an RPC interface from a trait. See `afield_rpc`.
 ///
 /// ```ignore
 /// #[interface(name = "afield.node", version = 1)]
@@ -23,16 +23,19 @@ use proc_macro::TokenStream;
 /// }
 /// ```
 ///
-/// Every operation says its semantics: `maybe`, `at_least_once` or `at_most_once`, each perhaps with a `timeout` in `ms`, `s` or
-/// `min`. A `maybe` operation without a result has no reply: it is a notice in the connection's order. Arguments go by value;
-/// `#[inout]` ones are copied there and, if the call succeeds, back.
+/// Every operation declares its semantics: `maybe`, `at_least_once` or `at_most_once`, optionally with a
+/// `timeout` in `ms`, `s` or `min`. A `maybe` operation without a result is a one-way notification, delivered
+/// in connection order. Arguments are passed by value; `#[inout]` arguments are also copied back if the call
+/// succeeds.
 ///
-/// Of a trait `Node` this makes
-/// * the trait `Node` for servers, with a type `Fault`: why the connection has to be ended. All its methods give
-///   `Result<_, Self::Fault>`. Those that are marked `#[later]` get an `Answer` as their last argument and may give the result whenever they have it;
-/// * `NodeClient<C: Caller>`: for each operation with a reply `name` (waits), `name_then` (has the result handed on) and `begin_name`
-///   (gives a `Pending`), for the others `name`, which sends;
-/// * `NODE_INTERFACE`, and `dispatch_node`, which has a server execute what has come.
+/// For a trait `Node`, the macro generates:
+///
+/// * The server trait `Node`, with a type `Fault` for errors that end the connection. All its methods return
+///   `Result<_, Self::Fault>`. Methods marked `#[later]` take an `Answer` as their last argument and may
+///   reply at any time.
+/// * `NodeClient<C: Caller>`. An operation with a reply gets the methods `name` (blocks), `name_then` (takes
+///   a callback) and `begin_name` (returns a `Pending`). A notification gets only `name`, which sends it.
+/// * `NODE_INTERFACE`, and `dispatch_node`, which executes an incoming request on a server.
 #[proc_macro_attribute]
 pub fn interface(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let parsed = syn::parse::<model::Head>(attribute)

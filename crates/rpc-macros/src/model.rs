@@ -1,4 +1,4 @@
-//! What a trait says.
+//! Parses an `#[interface]` trait.
 
 use proc_macro2::{Ident, TokenStream};
 use quote::quote;
@@ -9,7 +9,7 @@ use syn::{
     TraitItem, Type,
 };
 
-/// `name = "...", version = N`.
+/// The macro's arguments: `name = "...", version = N`.
 pub struct Head {
     pub name: Option<LitStr>,
     pub version: LitInt,
@@ -35,29 +35,29 @@ impl Parse for Head {
     }
 }
 
-/// A parameter.
+/// A parameter of an RPC operation.
 pub struct Parameter {
     pub name: Ident,
-    /// Its own type, without the reference if it is in and out.
+    /// The parameter's type, without the `&mut` if it is `#[inout]`.
     pub kind: Type,
     pub inout: bool,
 }
 
-/// An operation.
+/// An RPC operation, parsed from a trait method.
 pub struct Operation {
     pub documentation: Vec<Attribute>,
     pub name: Ident,
     pub parameters: Vec<Parameter>,
-    /// `()` if nothing is given.
+    /// The return type; `()` if none is declared.
     pub result: Type,
-    /// A variant of `Semantics`.
+    /// The name of the operation's `Semantics` variant.
     pub semantics: Ident,
     pub timeout_ms: Option<u64>,
     pub replies: bool,
     pub later: bool,
 }
 
-/// An interface.
+/// A parsed RPC interface.
 pub struct Model {
     pub visibility: syn::Visibility,
     pub documentation: Vec<Attribute>,
@@ -178,7 +178,7 @@ impl Operation {
         })
     }
 
-    /// The type of what comes back: the result and the parameters that are copied back.
+    /// Returns the type of the reply: the result, plus any `#[inout]` parameters.
     pub fn reply_type(&self) -> TokenStream {
         let result = &self.result;
         let inouts: Vec<_> = self.inouts().map(|parameter| &parameter.kind).collect();
@@ -233,7 +233,7 @@ impl Parameter {
     }
 }
 
-/// A time with its unit.
+/// Parses a duration such as `"5s"` into milliseconds.
 fn milliseconds(text: &LitStr) -> Result<u64> {
     let value = text.value();
     let digits = value

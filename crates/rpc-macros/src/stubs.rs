@@ -1,4 +1,4 @@
-//! The stubs.
+//! Generates the client and server stubs.
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
@@ -41,7 +41,7 @@ pub fn write(model: &Model) -> TokenStream {
 
         #(#documentation)*
         #visibility trait #trait_name {
-            /// Why the connection has to be ended.
+            /// A fatal server error that ends the connection.
             type Fault;
             #(#methods)*
         }
@@ -53,12 +53,12 @@ pub fn write(model: &Model) -> TokenStream {
         }
 
         impl<C: ::afield_rpc::Caller> #client<C> {
-            /// A client that calls through this.
+            /// Creates a client that makes its calls through `caller`.
             pub fn new(caller: C) -> Self {
                 Self { caller }
             }
 
-            /// Ends calls whose time is over; how long until the next one's is.
+            /// Fails calls that have timed out and returns the time until the next deadline.
             pub fn tick(&self) -> ::core::option::Option<::core::time::Duration> {
                 ::afield_rpc::Caller::tick(&self.caller)
             }
@@ -107,7 +107,7 @@ fn server_method(operation: &Operation) -> TokenStream {
     } = operation;
     let parameters = parameters.iter().map(|parameter| {
         let (name, kind) = (&parameter.name, &parameter.kind);
-        // One whose answer comes later gives it back itself.
+        // A `#[later]` method takes in-out parameters by value and returns them in its reply.
         match parameter.inout && !later {
             true => quote!(#name: &mut #kind),
             false => quote!(#name: #kind),
@@ -270,7 +270,7 @@ fn arm(number: u16, operation: &Operation) -> TokenStream {
     }
 }
 
-/// `RecordLocks` as `record_locks`.
+/// Converts a name to snake case: `RecordLocks` becomes `record_locks`.
 fn snake(name: &str) -> String {
     let mut text = String::new();
     for letter in name.chars() {
