@@ -1,44 +1,49 @@
-//! The choice to bring a job home that mostly waits for home.
+//! Decides when to migrate a job home because it mostly waits for round trips.
 //!
-//! Nobody knows how long a job goes on. So it comes home when it has lost as much by waiting as the move costs: whatever it does next, it has paid at most twice what was necessary. While it does
-//! something else, that is forgotten little by little. Each return doubles the price of the next, so that a job which does both in turn does not go back and forth.
+//! A job's remaining run time is unknown, so it migrates once the time lost to waiting equals the cost of
+//! migrating. Whatever it does next, it has then paid at most twice the optimum. The accumulated loss decays
+//! while the job is not latency-bound. Each migration doubles the threshold for the next, so that a job with
+//! alternating phases does not oscillate.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A job waits if it does so for this part of the time. What is left is not all computing: on a busy machine, processes wait for a CPU.
+/// Minimum fraction of time spent waiting for home for a job to count as latency-bound. The rest is not all
+/// CPU time: on a busy machine, processes also wait for a CPU.
 const WAITING_PART: f64 = 0.4;
 
-/// Seconds of waiting that are forgotten in each second in which it does not.
+/// Seconds of accumulated loss that decay per second in which the job is not latency-bound.
 const FORGOTTEN: f64 = 0.4;
 
-/// And for so many times as long as it computes.
+/// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
 const WAITING_BY_COMPUTING: f64 = 2.0;
 
-/// What a wait for something that the node lacks counts, beside one that no cache spares: a program that begins has many of these, and then none.
+/// Weight of a cache-miss round trip relative to an unavoidable one. A program has many misses at startup and
+/// none later.
 const LACK_WEIGHT: f64 = 0.5;
 
-/// Round trips that a move takes, and more for each process.
+/// Fixed number of round trips per migration. Each process adds `PROCESS_TRIPS`.
 const MOVE_TRIPS: u32 = 12;
 const PROCESS_TRIPS: u32 = 3;
 
-/// Shortest time over which is said what a job does.
+/// Minimum interval over which a job's behaviour is evaluated.
 const TIME_MIN: Duration = Duration::from_millis(50);
 
-/// What all processes of a job have done on their node since it began.
+/// Cumulative counters of all of a job's processes on their node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Done {
-    /// Round trips for what only home can do.
+    /// Round trips for operations that only home can perform.
     pub home_trips: u64,
-    /// Round trips for what the node lacked, or did not know to be still so.
+    /// Round trips for cache misses and revalidations on the node.
     pub lack_trips: u64,
     /// CPU time.
     pub cpu: Duration,
 }
 
 impl Done {
-    /// What was done since `before`. Counts fall when a process leaves the node, or is no longer looked at.
+    /// Returns the increase since `before`, saturating at zero. Counters drop when a process leaves the node
+    /// or is no longer sampled.
     fn since(&self, before: &Self) -> Self {
         Self {
             home_trips: self.home_trips.saturating_sub(before.home_trips),
@@ -51,10 +56,11 @@ impl Done {
         self.home_trips.saturating_add(self.lack_trips)
     }
 
-    /// What a job that was on a node for this time has lost there by waiting for what only home can do, if it had been better off at home: it did so for a good part of the time, for longer than it has computed, and for
-    /// longer than the way home takes. What the node lacked it has the next time.
+    /// Returns the time lost to unavoidable round trips during `time` on a node, if the job would have run
+    /// better at home. That requires the wait to be a large part of `time`, and to exceed both twice the CPU
+    /// time and the cost of a migration. Cache misses are excluded, since the cache will be warm next time.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
-        // Several processes wait at the same time.
+        // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
         let is_lost = round_trip >= Homeward::ROUND_TRIP_MIN
             && waited >= round_trip * (MOVE_TRIPS + PROCESS_TRIPS)
@@ -64,43 +70,45 @@ impl Done {
     }
 }
 
-/// What bringing a job home costs.
+/// The inputs for estimating the cost of migrating a job home.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Burden {
-    /// Processes that come.
+    /// Number of processes to migrate.
     pub processes: u32,
-    /// Bytes of their memory.
+    /// Total memory of the processes, in bytes.
     pub memory: u64,
-    /// Bytes per second that the link carries.
+    /// Link bandwidth in bytes per second.
     pub rate: f64,
 }
 
-/// Why a job comes home.
+/// The measurements that justify migrating a job home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// How often it has waited for home.
+    /// Number of round trips that the job waited for.
     pub trips: u64,
-    /// In what time.
+    /// The period over which the round trips were counted.
     pub time: Duration,
 }
 
-/// Follows one job on a node.
+/// Tracks one job on a node to decide when it should migrate home.
 #[derive(Debug, Clone)]
 pub struct Homeward {
-    /// When it was looked at last, and what it had done by then.
+    /// The time and counters of the last sample.
     last: (Duration, Done),
-    /// Since when it loses time by waiting.
+    /// The time and counters at which the current loss began to accumulate.
     since: (Duration, Done),
-    /// Seconds that it has lost since.
+    /// Seconds lost to waiting since `since`.
     lost: f64,
     returns: u32,
 }
 
 impl Homeward {
-    /// Below this round trip a job loses little by waiting, and on a busy machine it is hard to tell from none.
+    /// Round-trip time below which jobs are not migrated home. The loss is small, and on a busy machine such
+    /// latency is hard to distinguish from none.
     pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(8);
 
-    /// For a job that begins on a node `now`, and has come home so many times before, or tried to.
+    /// Starts tracking a job that begins on a node at `now`, after `returns` earlier attempts to migrate
+    /// home.
     pub fn new(now: Duration, returns: u32) -> Self {
         Self {
             last: (now, Done::default()),
@@ -110,18 +118,19 @@ impl Homeward {
         }
     }
 
-    /// It has come home, or could not.
+    /// Records an attempt to migrate home, successful or not, which doubles the next threshold.
     pub fn returned(&mut self, now: Duration, done: Done) {
         self.returns += 1;
         self.begin_anew(now, done);
     }
 
-    /// Nothing of it can come home for now.
+    /// Resets the accumulated loss because none of the job's processes can migrate at present.
     pub fn stayed(&mut self, now: Duration, done: Done) {
         self.begin_anew(now, done);
     }
 
-    /// Whether it might wait for home most of the time, whatever it computes: only then it has to be known what it has computed.
+    /// Returns whether the round trips alone could make the job latency-bound. Its CPU time needs to be
+    /// measured only in that case.
     pub fn may_wait(&self, now: Duration, done: &Done, round_trip: Duration) -> bool {
         let time = now.saturating_sub(self.last.0);
         let trips = done.since(&self.last.1).trips();
@@ -129,7 +138,7 @@ impl Homeward {
             && round_trip.as_secs_f64() * trips as f64 >= time.as_secs_f64() * WAITING_PART
     }
 
-    /// Looks at the job: why it should come home now, if it should.
+    /// Adds a sample of the job's counters. Returns the loss if the job should migrate home now.
     pub fn look(&mut self, now: Duration, done: Done, round_trip: Duration, burden: &Burden) -> Option<Loss> {
         let time = now.saturating_sub(self.last.0);
         if time < TIME_MIN {
@@ -149,7 +158,7 @@ impl Homeward {
             }
             return None;
         }
-        // Several processes wait at the same time.
+        // Correct for processes that wait concurrently.
         let side_by_side = ((home + lack) / time.as_secs_f64()).max(1.0);
         self.lost += (home + lack * LACK_WEIGHT) / side_by_side;
         let (began, before) = self.since;
@@ -165,7 +174,7 @@ impl Homeward {
         self.lost = 0.0;
     }
 
-    /// Seconds that the move costs.
+    /// Returns the migration's estimated cost in seconds, doubled for each earlier attempt.
     fn price(&self, trip: f64, burden: &Burden) -> f64 {
         let trips = f64::from(MOVE_TRIPS) + f64::from(PROCESS_TRIPS) * f64::from(burden.processes);
         let move_seconds = trips * trip + burden.memory as f64 / burden.rate.max(1.0);
@@ -185,7 +194,7 @@ mod tests {
         rate: 1e8,
     };
 
-    /// A job on a node or at home, in steps of 100 ms.
+    /// Simulates a job in steps of 100 ms.
     struct Simulation {
         now: Duration,
         done: Done,
@@ -201,7 +210,8 @@ mod tests {
             }
         }
 
-        /// For so many steps the job does this in each: when it should come home.
+        /// Adds `each` to the counters for up to `steps` steps. Returns the time after which the job should
+        /// migrate home, if any.
         fn goes_on(&mut self, steps: u32, each: Done, trip: Duration, burden: &Burden) -> Option<Duration> {
             let began = self.now;
             for _ in 0..steps {
@@ -244,7 +254,7 @@ mod tests {
 
     #[test]
     fn who_computes_stays_however_often_it_waits_beside() {
-        // Eight compilers at a time, each of which waits a little.
+        // Eight concurrent compilers, each of which waits a little.
         assert_eq!(
             Simulation::new().goes_on(1000, waits(10, 10, 600), TRIP, &SMALL),
             None
@@ -253,7 +263,7 @@ mod tests {
             Simulation::new().goes_on(1000, waits(1, 0, 80), TRIP, &SMALL),
             None
         );
-        // It sleeps.
+        // A sleeping job.
         assert_eq!(
             Simulation::new().goes_on(1000, waits(1, 0, 0), TRIP, &SMALL),
             None
@@ -279,7 +289,7 @@ mod tests {
     fn who_has_mostly_waited_is_better_off_at_home() {
         let second = Duration::from_secs(1);
         assert_eq!(waits(45, 5, 50).lost(second, TRIP), Some(second.mul_f64(0.9)));
-        // It has computed, slept, had to be sent, was over soon, or was near.
+        // In order: CPU-bound, mostly asleep, cold cache, short-lived, and a nearby node.
         assert_eq!(waits(45, 5, 500).lost(second, TRIP), None);
         assert_eq!(waits(45, 5, 50).lost(second * 10, TRIP), None);
         assert_eq!(waits(5, 45, 50).lost(second, TRIP), None);
@@ -307,7 +317,7 @@ mod tests {
                 job.homeward.returned(job.now, job.done);
             }
         }
-        // In more than an hour, each time after a longer while.
+        // Few migrations in over an hour, at increasing intervals.
         assert!((2..=12).contains(&returns.len()), "{returns:?}");
         let last = returns
             .last_chunk()

@@ -1,16 +1,18 @@
-//! Where programs compute: load of machines, what programs did the last times, and the choice between home and nodes.
+//! Scheduling policy: chooses between home and nodes based on machine load and the history of programs.
 //!
-//! Nothing here does I/O. Times are arguments (a [`Duration`](std::time::Duration) since any fixed moment), random choices come
-//! from a seed: a run can be repeated exactly, which the simulation in `tests/` uses.
+//! This crate performs no I/O. Time is passed in as a [`Duration`](std::time::Duration) since an arbitrary
+//! epoch and randomness is seeded, so runs are exactly reproducible. The simulations in `tests/` rely on
+//! this.
 //!
-//! * [`Planner`] chooses. Tell it what machines report ([`Planner::heard`], [`Planner::lost`]) and how programs do
-//!   ([`Planner::used`], [`Planner::ended`]); ask it where one goes ([`Planner::place`]) and whose load it wants to know
-//!   ([`Planner::wants`]). It also says which program should move while it runs ([`Planner::relocate`]).
-//! * [`Profiles`] is what it has learned of programs, in a form that can be stored.
-//! * [`Homeward`] says when a job on a node comes home because it does little but wait.
-//! * [`Starts`] says which jobs begin at home the next time, since they did little else.
-//! * [`RunQueues`] are programs that wait until there is room.
-//! * [`Program`] says which past runs of programs are comparable.
+//! * [`Planner`] makes the decisions. Its inputs are machine reports ([`Planner::heard`], [`Planner::lost`])
+//!   and program progress ([`Planner::used`], [`Planner::ended`]). It places new programs
+//!   ([`Planner::place`]), selects nodes to query for load ([`Planner::wants`]), and proposes migrations of
+//!   running programs ([`Planner::relocate`]).
+//! * [`Profiles`] is the serializable history of programs' resource usage.
+//! * [`Homeward`] decides when a latency-bound job migrates home.
+//! * [`Starts`] lists jobs that start at home next time because they were latency-bound.
+//! * [`RunQueues`] holds programs that are waiting for capacity.
+//! * [`Program`] determines which past runs are comparable.
 
 mod homeward;
 mod load;

@@ -1,36 +1,37 @@
-//! What a machine reports of itself.
+//! Load reports of machines.
 
 use std::time::Duration;
 
-/// After so long half of what a report said of others' work is forgotten, in favour of what is usual.
+/// The age at which a report of external load is weighted equally with the typical load.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
-/// A machine's load, as it was when it was asked.
+/// A snapshot of a machine's load.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Load {
-    /// CPUs that programs of this home may use.
+    /// Number of CPUs available to this home's programs.
     pub cpus: u32,
-    /// CPUs that are busy with other work than programs that this planner has placed.
+    /// Number of CPUs busy with work that this planner did not place.
     pub busy: f64,
-    /// Bytes of memory that programs can still have.
+    /// Available memory in bytes.
     pub memory_free: u64,
-    /// Computing speed of one CPU; only its ratio to other machines' counts.
+    /// The speed of one CPU. Only ratios between machines are meaningful.
     pub speed: f64,
-    /// What part of its time a program gets at most: 1 unless the machine is a container with less than a CPU.
+    /// The largest fraction of a CPU that one program can get: 1, except in a container limited to less than
+    /// one CPU.
     pub part: f64,
-    /// A round trip to home. Zero for home.
+    /// The round-trip time to home. Zero for home itself.
     pub round_trip: Duration,
-    /// Bytes per second that the link carries, if that is known.
+    /// Link bandwidth in bytes per second, if known.
     pub rate: Option<f64>,
-    /// It takes no new programs: its owner needs it, or it is being drained.
+    /// Whether the machine refuses new programs, because its owner needs it or it is being drained.
     pub closed: bool,
 }
 
-/// The least [`part`](Load::part) of a CPU that counts.
+/// Lower bound on the CPU fraction [`part`](Load::part).
 const PART_MIN: f64 = 0.01;
 
 impl Load {
-    /// The report with a [`part`](Self::part) that can be: it comes from a peer, and times are divided by it.
+    /// Clamps [`part`](Self::part) to a valid range, since it comes from a peer and is used as a divisor.
     pub(crate) fn checked(self) -> Self {
         let part = match self.part.is_nan() {
             true => 1.0,
@@ -39,9 +40,10 @@ impl Load {
         Self { part, ..self }
     }
 
-    /// CPUs busy with others' work when this report is `age` old, if `usual` are busy on a machine of which nothing is known.
+    /// Estimates the CPUs busy with external work when this report is `age` old. The estimate decays towards
+    /// `usual`, the load of a typical machine.
     pub(crate) fn busy_after(&self, age: Duration, usual: f64) -> f64 {
-        // Computed for each node each time that a program is placed, so it has to be cheap.
+        // This runs for every node on every placement, so it must be cheap.
         let trust = HALF_LIFE.as_secs_f64() / (HALF_LIFE + age).as_secs_f64();
         self.busy * trust + usual.min(f64::from(self.cpus)) * (1.0 - trust)
     }

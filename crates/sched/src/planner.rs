@@ -1,10 +1,12 @@
-//! The choice between home and nodes.
+//! Chooses between home and nodes for each program.
 //!
-//! A program goes where it is expected to be done soonest, or to a slower node if it would delay others at home by more. At home that is its CPU time, longer as more programs compute there than there
-//! are CPUs; those that wait for their children, as build tools do, count little. On a node it is the CPU time at that machine's speed, plus what going there costs: the start, a round trip for each wait for home, and
-//! the link's time for the bytes. A node has room as long as it has a free CPU and memory enough; home always has room.
+//! A program runs where it is expected to finish first, or on a slower node if it would delay other programs
+//! at home by more than the difference. The estimate for home is its CPU time, scaled by how oversubscribed
+//! home's CPUs are; programs that wait for their children, such as build tools, add little load. The estimate
+//! for a node is the CPU time at that machine's speed plus overhead: startup, round trips to home, and
+//! transfer time. A node is eligible while it has a free CPU and enough memory. Home is always eligible.
 //!
-//! Both estimates are corrected by what comes of them, and home is preferred when they are close.
+//! Both estimates are refined from observed runs, and home is preferred when they are close.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,55 +19,55 @@ mod moves;
 
 pub use moves::Relocation;
 
-/// A node's number, as [`Planner::node`] gives it.
+/// A node's id, assigned by [`Planner::node`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(u32);
 
 impl NodeId {
-    /// Nodes are numbered from zero in the order in which they were named first.
+    /// Returns the node's index. Nodes are numbered from zero in order of registration.
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// A machine.
+/// A machine on which a program can run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Site {
-    /// The program runs natively.
+    /// The program runs natively at home.
     Home,
-    /// It computes there.
+    /// The program runs as a guest on this node.
     Node(NodeId),
 }
 
-/// A program that was placed, until it has ended.
+/// Identifies a placed program until it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ticket(u64);
 
-/// Where a program goes.
+/// The planner's decision on where to run a program.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Placement {
-    /// To say how it does.
+    /// The id under which to report the program's progress.
     pub ticket: Ticket,
-    /// Where.
+    /// The chosen machine.
     pub site: Site,
-    /// For people.
+    /// The reason for the choice, for display to the user.
     pub why: Why,
 }
 
-/// Why a program goes where it goes.
+/// The reason for a placement.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Why {
-    /// The user has said so.
+    /// The user pinned the program to home or to nodes.
     Pinned,
-    /// No node has room for it, or there is none.
+    /// No node exists or has free capacity.
     NoRoom,
-    /// It executes others, which can only be placed if it is here.
+    /// The program spawns others, which can be placed only if it stays at home.
     Executes,
-    /// It is done soonest there: expected times at home and on the best node.
+    /// The choice was based on expected completion times.
     Soonest {
-        /// At home.
+        /// The expected run time at home.
         home: Duration,
-        /// On the best node.
+        /// The expected run time on the best node.
         node: Duration,
     },
 }
@@ -86,84 +88,86 @@ impl fmt::Display for Why {
     }
 }
 
-/// Programs whose place the user has chosen, by name.
+/// Programs whose placement the user has fixed, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pins {
-    /// These stay at home.
+    /// Programs that always run at home.
     pub stay: Vec<String>,
-    /// These go as long as a node has room.
+    /// Programs that run on a node whenever one has capacity.
     pub go: Vec<String>,
 }
 
-/// What starting a program on a node costs beside its waits, until that is known better.
+/// Initial estimate of the overhead of starting a program on a node, excluding round trips.
 const START_COST: Duration = Duration::from_millis(25);
 
-/// A node has to be better by this factor, and by [`GAIN_MIN`].
+/// A node is chosen only if it beats home by this factor plus [`GAIN_MIN`].
 const GAIN_FACTOR: f64 = 1.15;
 
-/// See [`GAIN_FACTOR`].
+/// Minimum time that a node must save in addition to [`GAIN_FACTOR`].
 const GAIN_MIN: Duration = Duration::from_millis(5);
 
-/// How many times as long computing at home counts if the user wants it done on a node.
+/// Penalty factor on CPU time at home when the user prefers nodes.
 const RELUCTANCE: f64 = 4.0;
 
-/// CPU time from which on a program at home counts as computing from its start.
+/// Expected CPU time from which a program at home is charged a full CPU from its start.
 const LONG: Duration = Duration::from_millis(30);
 
-/// A program that executes others stays if its own CPU time is less than this.
+/// A program that spawns others stays at home if its own CPU time is below this.
 const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 
-/// Thousandths of a CPU that an unknown program at home counts for until it is known better.
+/// Initial load charged for an unknown program at home, in thousandths of a CPU.
 const UNKNOWN_SHARE: u32 = 500;
 
-/// Home is full if programs want this part of its CPUs. Whoever has as much as [`COMPUTING_SHARE`] there, with what others take, wants a whole one.
+/// CPU utilization at which home counts as saturated. A program whose contention-adjusted share is at least
+/// [`COMPUTING_SHARE`] is then assumed to need a whole CPU.
 const FULL_PART: f64 = 0.9;
 
-/// See [`FULL_PART`].
+/// CPU share from which a program on a saturated home counts as CPU-bound. See [`FULL_PART`].
 const COMPUTING_SHARE: f64 = 0.3;
 
-/// Shortest time over which it is measured what part of a CPU a program uses.
+/// Minimum interval for measuring a program's CPU share.
 const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 
-/// A node's CPU counts as free if others use less than the rest of it.
+/// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const CPU_PART_MIN: f64 = 0.6;
 
-/// With no more nodes than this, all are asked for their load in turn; of more, so many at random each time.
+/// Maximum number of nodes queried for load at once. If more are due, a random subset is chosen.
 const ASKED_MAX: usize = 16;
 
-/// How old a report may get before the node is asked again.
+/// Age of a load report at which the node is queried again.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a node that could not be reached is left alone at first; doubled with each failure.
+/// Initial back-off for an unreachable node. Doubles with each failure.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The longest such time.
+/// Maximum back-off for an unreachable node.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Most programs that are followed at a time; of more, the planner forgets that it has placed them.
+/// Maximum number of tracked programs. Further programs are placed but not tracked.
 const TICKETS_MAX: usize = 1 << 16;
 
-/// A machine as the planner sees it.
+/// The planner's state for one machine.
 #[derive(Debug, Clone, Default)]
 struct Machine {
     cpu: CpuMatch,
-    /// Its latest report, and when it came.
+    /// The latest load report and its arrival time.
     report: Option<(Load, Duration)>,
-    /// Thousandths of CPUs that the programs placed there take. On a node each has one of its own.
+    /// Load of the programs placed on the machine, in thousandths of a CPU. On a node each counts as a whole
+    /// CPU.
     taken: u32,
-    /// The most of it since somebody asked.
+    /// The peak of `taken` since the last `most_taken` call.
     taken_max: u32,
-    /// Memory that programs are expected to take that were placed there since the report.
+    /// Expected memory of the programs placed since the last report.
     recent_memory: u64,
-    /// What a start there costs beside waits, in seconds; learned.
+    /// Learned startup overhead in seconds, excluding round trips.
     start_seconds: Option<f64>,
-    /// Failures to reach it in a row.
+    /// Number of consecutive failures to reach the machine.
     failures: u32,
-    /// Nobody asks it before.
+    /// The earliest time to query the machine again after a failure.
     retry_at: Duration,
-    /// It has been asked, and has not answered.
+    /// When the outstanding load query was issued, if any.
     asked_at: Option<Duration>,
-    /// Since when there has been room for one more program, each time that somebody looked.
+    /// The time since which every check has found capacity for another program.
     free_since: Option<Duration>,
 }
 
@@ -172,27 +176,27 @@ struct Followed {
     program: Program,
     site: Site,
     placed_at: Duration,
-    /// Thousandths of a CPU that it counts for.
+    /// The load charged for the program, in thousandths of a CPU.
     share: u32,
     memory: u64,
-    /// It has executed others.
+    /// Whether the program has spawned other programs.
     executes: bool,
-    /// CPU time that it had used when it was looked at last, and when that was.
+    /// The CPU time and timestamp of the last sample.
     looked: (Duration, Duration),
-    /// CPU time at which it was learned from last.
+    /// The CPU time at which the program's profile was last updated.
     taught: Duration,
-    /// Thousandths of a CPU that it wants, as far as that was seen.
+    /// The program's observed CPU demand, in thousandths of a CPU.
     wants: u32,
-    /// How often it was moved.
+    /// Number of times the program has migrated.
     moves: u32,
-    /// What it had computed before that, and where.
+    /// CPU time used before the last migration, scaled to home's speed.
     carried: Duration,
     came_from: Option<Site>,
-    /// It is not moved before.
+    /// The earliest time at which the program may migrate.
     rests_until: Duration,
 }
 
-/// Decides where programs compute. See the [module](self).
+/// Decides where programs run. See the [module](self).
 #[derive(Debug)]
 pub struct Planner {
     pins: Pins,
@@ -204,12 +208,12 @@ pub struct Planner {
     profiles: Profiles,
     random: Random,
     moves: moves::Moves,
-    /// How many times as long computing at home counts.
+    /// Penalty factor on CPU time at home. 1 unless the user prefers nodes.
     reluctance: f64,
 }
 
 impl Planner {
-    /// One for a home with this load, that knows this of programs and nothing of nodes.
+    /// Creates a planner with home's load, the given profiles, and no nodes.
     pub fn new(home: Load, profiles: Profiles, pins: Pins, seed: u64) -> Self {
         Self {
             pins,
@@ -228,17 +232,18 @@ impl Planner {
         }
     }
 
-    /// The user wants programs that compute on a node, however free home is.
+    /// Makes CPU-bound programs prefer nodes even when home is idle.
     pub fn prefer_nodes(&mut self) {
         self.reluctance = RELUCTANCE;
     }
 
-    /// What has been learned.
+    /// Returns the learned program profiles.
     pub fn profiles(&self) -> &Profiles {
         &self.profiles
     }
 
-    /// The node with this name, which is new if it was not named before. It is used once it has reported.
+    /// Returns the id of the node called `name`, registering it if necessary. A node is used once it has
+    /// reported its load.
     pub fn node(&mut self, name: &str) -> NodeId {
         if let Some(&node) = self.names.get(name) {
             return node;
@@ -268,7 +273,7 @@ impl Planner {
         }
     }
 
-    /// A machine has reported its load.
+    /// Records a machine's load report.
     pub fn heard(&mut self, site: Site, load: Load, now: Duration) {
         let machine = self.machine(site);
         machine.report = Some((load.checked(), now));
@@ -277,14 +282,15 @@ impl Planner {
         machine.asked_at = None;
     }
 
-    /// The most CPUs of a node that programs placed there have taken since the last call: what this home uses beyond that is other jobs'.
+    /// Returns the peak number of CPUs that this planner's programs occupied on `node` since the last call.
+    /// Any further usage by this home belongs to other jobs.
     pub fn most_taken(&mut self, node: NodeId) -> f64 {
         let machine = self.machine(Site::Node(node));
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
         f64::from(most) / 1000.0
     }
 
-    /// A node cannot be reached, or has lost its programs. It gets nothing until it reports again.
+    /// Marks a node as unreachable or as having lost its programs. It is not used until it reports again.
     pub fn lost(&mut self, node: NodeId, now: Duration) {
         let machine = self.machine(Site::Node(node));
         machine.report = None;
@@ -294,7 +300,8 @@ impl Planner {
         machine.failures += 1;
     }
 
-    /// The nodes that should be asked for their load now. They count as asked: call [`heard`](Self::heard) or [`lost`](Self::lost) for each.
+    /// Returns the nodes to query for load now and marks their queries as pending. Call
+    /// [`heard`](Self::heard) or [`lost`](Self::lost) for each.
     pub fn wants(&mut self, now: Duration) -> Vec<NodeId> {
         let is_due = |machine: &Machine| {
             let is_old = |at: Duration| now.saturating_sub(at) >= REPORT_AGE_MAX;
@@ -306,7 +313,7 @@ impl Planner {
         let mut due: Vec<u32> = numbers
             .filter(|&node| is_due(&self.nodes[node as usize]))
             .collect();
-        // A random few, by the first steps of a shuffle.
+        // Pick a random subset with a partial Fisher-Yates shuffle.
         for place in 0..due.len().min(ASKED_MAX) {
             let other = place + self.random.index(due.len() - place);
             due.swap(place, other);
@@ -318,7 +325,7 @@ impl Planner {
         due.into_iter().map(NodeId).collect()
     }
 
-    /// Chooses where a program goes that is about to be executed.
+    /// Chooses a machine for a program that is about to be executed.
     pub fn place(&mut self, program: Program, now: Duration) -> Placement {
         let estimate = self.profiles.estimate(&program);
         let (site, why) = self.choose(&program, &estimate, now);
@@ -329,7 +336,7 @@ impl Planner {
         }
     }
 
-    /// A program that runs is at home from now on.
+    /// Starts tracking a running program that has migrated home.
     pub fn came_home(&mut self, program: Program, now: Duration) -> Ticket {
         let estimate = self.profiles.estimate(&program);
         self.follow(program, &estimate, Site::Home, now)
@@ -368,7 +375,7 @@ impl Planner {
         Ticket(ticket)
     }
 
-    /// The program runs at home after all.
+    /// Records that a program assigned to a node runs at home instead.
     pub fn stayed(&mut self, ticket: Ticket) {
         let Some(followed) = self.tickets.get_mut(&ticket.0) else {
             return;
@@ -379,7 +386,7 @@ impl Planner {
         self.home.taken += share;
     }
 
-    /// A program executes another one.
+    /// Records that a program spawns other programs.
     pub fn executes(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0)
             && !std::mem::replace(&mut followed.executes, true)
@@ -388,8 +395,8 @@ impl Planner {
         }
     }
 
-    /// A program has used so much CPU time of its own so far, and goes on; `is_ready` if it has a CPU at this moment, or waits for one. Call it from time to time for each,
-    /// the more seldom the longer it runs.
+    /// Reports a running program's own CPU time so far. `is_ready` means that it is currently runnable. Call
+    /// this periodically for each program, less often as it ages.
     pub fn used(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool, now: Duration) {
         let home_speed = self.home.speed();
         let Some(followed) = self.tickets.get_mut(&ticket.0) else {
@@ -404,17 +411,19 @@ impl Planner {
         let time = now.saturating_sub(before);
         if time >= SHARE_TIME_MIN {
             let part = cpu.saturating_sub(cpu_before).as_secs_f64() / time.as_secs_f64();
-            // One that waits for a CPU uses little, and wants one all the same.
+            // A program that waits for a CPU uses little time, but its demand is still high.
             let part = part / machine.part();
             let crowding = match followed.site {
                 Site::Home => machine.sharing(now),
                 Site::Node(_) => machine.slowdown(now),
             };
             let share = (part * crowding.max(1.0)).min(f64::from(machine.cpus()));
-            // What serves programs takes a part of a full machine, too, and by each look more would be missing.
+            // System overhead also takes part of a saturated machine, and the underestimate would compound
+            // with each sample.
             let is_full =
                 followed.site == Site::Home && machine.wanted(now) >= FULL_PART * f64::from(machine.cpus());
-            // How much of the machine others have is not known of a container. But who is ready by chance is so as a rule.
+            // External load is invisible inside a container, but a program that is runnable at a random
+            // sample is usually CPU-bound.
             let share = if is_ready || is_full && share >= COMPUTING_SHARE {
                 share.max(1.0)
             } else {
@@ -422,21 +431,22 @@ impl Planner {
             };
             followed.wants = (share * 1000.0) as u32;
             followed.looked = (cpu, now);
-            // On a node each has a CPU of its own.
+            // On a node each program is always charged a whole CPU.
             if followed.site == Site::Home {
                 machine.taken = machine.taken - followed.share + followed.wants;
                 followed.share = followed.wants;
             }
         }
         let expected = self.profiles.estimate(&followed.program).cpu;
-        // Each time it has doubled: so it does not matter how often somebody looks.
+        // Update only when the CPU time has doubled, so that the sampling rate does not matter.
         if cpu > expected && cpu >= followed.taught * 2 {
             followed.taught = cpu;
             self.profiles.learn_at_least(&followed.program, cpu);
         }
     }
 
-    /// A program has ended, or has executed another one. Its CPU time is as it was where it ran.
+    /// Records the end of a program, by exit or `execve`. `run.cpu` is as measured on the machine where it
+    /// ran.
     pub fn ended(&mut self, ticket: Ticket, run: &Use, now: Duration) {
         let Some(followed) = self.tickets.remove(&ticket.0) else {
             return;
@@ -455,7 +465,7 @@ impl Planner {
                 let whole = now.saturating_sub(followed.placed_at).as_secs_f64();
                 let start = whole - there / load.part - talking(waits as f64, bytes as f64, &load);
                 let before = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
-                // One that slept or waited for others must not count for much.
+                // Limit the influence of a program that slept or waited for others.
                 let start = start.clamp(0.0, 4.0 * before + 0.01);
                 machine.start_seconds = Some(before + (start - before) * 0.2);
             }
@@ -463,14 +473,14 @@ impl Planner {
         self.profiles.learn(&followed.program, &run);
     }
 
-    /// A program's end was not seen: only its place is free again.
+    /// Releases the capacity of a program whose end was not observed, without updating its profile.
     pub fn forgotten(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.remove(&ticket.0) {
             self.machine(followed.site).leave(followed.share, followed.memory);
         }
     }
 
-    /// CPUs that have room for one more program now, over all nodes.
+    /// Returns the total number of free CPUs on all nodes.
     pub fn free_cpus(&self, now: Duration) -> u32 {
         let usual = self.usual_busy();
         let room = |machine: &Machine| machine.room(now, usual).max(0.0) as u32;
@@ -484,7 +494,7 @@ impl Planner {
         }
     }
 
-    /// CPUs that others use on a node as a rule, by what nodes have reported.
+    /// Returns the mean number of CPUs busy with external work over all nodes' reports.
     fn usual_busy(&self) -> f64 {
         let reports = self.nodes.iter().filter_map(|machine| machine.report);
         let (sum, count) = reports.fold((0.0, 0u32), |(sum, count), (load, _)| {
@@ -517,7 +527,8 @@ impl Planner {
             }
             let start = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
             let compute = computing(estimate.cpu, home_speed, load) / room.min(1.0);
-            // CPUs of one machine share caches and memory. And homes that think alike should not all choose the same node.
+            // Penalize busy machines, whose CPUs share caches and memory. Add jitter so that different homes
+            // do not all choose the same node.
             let crowded = 0.05 * (1.0 - room / f64::from(load.cpus.max(1)));
             let jitter = 0.01 * self.random.fraction();
             let seconds =
@@ -538,12 +549,12 @@ impl Planner {
             home: Duration::from_secs_f64(home_seconds.min(1e9)),
             node: Duration::from_secs_f64(node_seconds.min(1e9)),
         };
-        // Those that compute at home already would be done so much later. A short one is over before they notice.
+        // The delay imposed on programs already running at home. It is negligible for a short program.
         let delay = match estimate.cpu < LONG {
             true => 0.0,
             false => home_seconds - estimate.cpu.as_secs_f64() / self.home.part(),
         };
-        // A busy home is reason enough, whatever the user prefers.
+        // A busy home justifies using a node regardless of the user's preference.
         let home_counts = (home_seconds + delay).max(estimate.cpu.as_secs_f64() * self.reluctance);
         if node_seconds * GAIN_FACTOR + GAIN_MIN.as_secs_f64() < home_counts {
             (site, why)
@@ -553,7 +564,7 @@ impl Planner {
     }
 }
 
-/// Whether a program stays so that those can be placed that it executes.
+/// Returns whether a program must stay at home so that the programs it spawns can be placed.
 pub(crate) fn stays_for_others(executes: bool, cpu: Duration) -> bool {
     executes && cpu < OWN_WORK_MIN
 }
@@ -576,7 +587,7 @@ impl Machine {
         self.report.map_or(1.0, |(load, _)| load.part)
     }
 
-    /// CPUs of a node that nobody uses.
+    /// Returns the estimated number of idle CPUs on the machine.
     fn room(&self, now: Duration, usual: f64) -> f64 {
         let Some((load, at)) = &self.report else {
             return 0.0;
@@ -590,17 +601,18 @@ impl Machine {
         self.report.is_none_or(|(load, _)| load.closed)
     }
 
-    /// How many times as long computing takes at home for one more program, because others compute, too.
+    /// Returns the slowdown from CPU contention that an additional program would have at home.
     fn crowding(&self, now: Duration) -> f64 {
         ((self.wanted(now) + 1.0) / f64::from(self.cpus())).max(1.0)
     }
 
-    /// The same for one that is there.
+    /// Returns the slowdown from CPU contention of a program already running at home.
     fn sharing(&self, now: Duration) -> f64 {
         (self.wanted(now) / f64::from(self.cpus())).max(1.0)
     }
 
-    /// The same for one that is on a node, where guests get what others leave.
+    /// Returns the slowdown from CPU contention on a node, where guests get only the time that other work
+    /// leaves.
     fn slowdown(&self, now: Duration) -> f64 {
         let Some((load, at)) = &self.report else {
             return 1.0;
@@ -610,7 +622,7 @@ impl Machine {
         (f64::from(self.taken) / 1000.0 / left).max(1.0)
     }
 
-    /// CPUs that programs want at home.
+    /// Returns the total CPU demand at home, in CPUs.
     fn wanted(&self, now: Duration) -> f64 {
         let others = self
             .report
@@ -619,12 +631,12 @@ impl Machine {
     }
 }
 
-/// Seconds that a program with this CPU time at home computes on a node.
+/// Converts CPU time at home into seconds of run time on the machine described by `load`.
 fn computing(cpu: Duration, home_speed: f64, load: &Load) -> f64 {
     cpu.as_secs_f64() * home_speed / load.speed.max(home_speed / 100.0) / load.part
 }
 
-/// Seconds that a program spends waiting for home.
+/// Returns the seconds that a program spends on round trips and data transfer to home.
 fn talking(waits: f64, bytes: f64, load: &Load) -> f64 {
     let rate = load.rate.unwrap_or(100e6).max(1.0);
     waits * load.round_trip.as_secs_f64() + bytes / rate
@@ -660,7 +672,7 @@ mod tests {
         }
     }
 
-    /// A home with two CPUs, and a node with four, 1 ms away, that knows two programs.
+    /// Creates a planner with two profiled programs, a two-CPU home, and a four-CPU node 1 ms away.
     fn planner(pins: Pins) -> (Planner, NodeId) {
         let mut profiles = Profiles::default();
         profiles.learn(&program("compiler a"), &run(2000));
@@ -764,7 +776,7 @@ mod tests {
             .map(|_| planner.place(program("compiler a"), Duration::ZERO).ticket)
             .collect();
         at_home.iter().for_each(|&ticket| planner.stayed(ticket));
-        // Something that is not followed has a fifth of both CPUs.
+        // Untracked work uses a fifth of both CPUs.
         for second in 1..=5 {
             for &ticket in &at_home {
                 let cpu = Duration::from_millis(400 * second);
@@ -775,7 +787,7 @@ mod tests {
         assert_eq!(next.site, Site::Node(node), "{}", next.why);
     }
 
-    /// A peer says what it likes.
+    /// A peer may report arbitrary values.
     #[test]
     fn a_part_of_a_cpu_that_cannot_be_does_no_harm() {
         for part in [f64::NAN, 0.0, -1.0, f64::INFINITY] {

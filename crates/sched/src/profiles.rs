@@ -1,4 +1,4 @@
-//! What programs did the last times.
+//! Resource usage profiles learned from earlier runs of programs.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,83 +15,84 @@ const MISSED_INSTRUCTION: &str = "missed instruction";
 /// The fact that a program shares memory or IPC objects. It holds for one subject, so not for every Python script.
 const SHARES: &str = "shares";
 
-/// First bytes of stored profiles; a change of the format changes the number.
+/// Magic prefix of the profiles file. The version number changes with the format.
 const FORMAT: &[u8] = b"afield programs 2\n";
 
-/// Most keys that are remembered. The least recently used ones go.
+/// Maximum number of profiles. The least recently used are evicted.
 const PROFILES_MAX: usize = 8192;
 
-/// Runs that the average looks back on, roughly.
+/// Approximate window of the moving averages, in runs.
 const MEMORY_RUNS: u32 = 5;
 
-/// CPU time of a program that was never seen. Most are short.
+/// Assumed CPU time of an unknown program. Most programs are short.
 const UNKNOWN_CPU: Duration = Duration::from_millis(20);
 
-/// Memory of one.
+/// Assumed memory use of an unknown program.
 const UNKNOWN_MEMORY: u64 = 64 << 20;
 
-/// Waits for home of a program that never ran on a node: its loader, libraries and what it reads are partly known there.
+/// Assumed round trips of a program that has never run on a node. Its loader, libraries and input are partly
+/// cached there.
 const UNKNOWN_WAITS: f32 = 30.0;
 
-/// Bytes that it exchanges with home.
+/// Assumed bytes exchanged with home by a program that has never run on a node.
 const UNKNOWN_BYTES: f32 = 500_000.0;
 
-/// What a run of a program has used.
+/// The resource usage of one run of a program.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Use {
-    /// CPU time of its own, without its children's, as it would be at home.
+    /// CPU time excluding children. Profiles store it scaled to home's speed.
     pub cpu: Duration,
-    /// Largest resident set, in bytes; 0 if it is not known.
+    /// Peak resident set size in bytes, or 0 if unknown.
     pub memory: u64,
-    /// Of a run on a node: how often it waited for home, and bytes exchanged with home.
+    /// For a run on a node: the number of round trips to home and the bytes exchanged.
     pub home: Option<(u64, u64)>,
 }
 
-/// What the next run of a program is expected to use.
+/// The expected resource usage of a program's next run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Estimate {
-    /// CPU time at home.
+    /// Expected CPU time at home's speed.
     pub cpu: Duration,
-    /// Bytes of memory.
+    /// Expected memory use in bytes.
     pub memory: u64,
-    /// Waits for home on a node.
+    /// Expected number of round trips to home when run on a node.
     pub waits: f64,
-    /// Bytes exchanged with home.
+    /// Expected bytes exchanged with home.
     pub bytes: f64,
-    /// Past runs that this rests on; 0: nothing is known.
+    /// Number of past runs behind the estimate, or 0 for an unknown program.
     pub runs: u32,
-    /// It executes other programs, as build tools do.
+    /// Whether the program spawns other programs, as build tools do.
     pub executes: bool,
 }
 
-/// What is known of all runs of programs with one name.
+/// A summary of all runs of programs with the same name.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Known {
-    /// The name.
+    /// The program's name.
     pub name: String,
-    /// Runs that have ended, at home and away.
+    /// Number of completed runs, at home and on nodes.
     pub runs: u32,
-    /// CPU time that the next one is expected to use.
+    /// Expected CPU time of the next run.
     pub cpu: Duration,
-    /// Bytes of memory.
+    /// Expected memory use in bytes.
     pub memory: u64,
-    /// Waits for home, and bytes exchanged with it, of runs on nodes, if there were some.
+    /// Average round trips and bytes exchanged with home, if the program has run on a node.
     pub home: Option<(f64, f64)>,
-    /// It executes other programs.
+    /// Whether the program spawns other programs.
     pub executes: bool,
 }
 
 impl Known {
-    /// It stays so that the programs can be placed that it executes.
+    /// Returns whether the program stays at home so that the programs it spawns can be placed.
     pub fn stays_for_others(&self) -> bool {
         crate::planner::stays_for_others(self.executes, self.cpu)
     }
 }
 
-/// One key's past.
+/// The usage history for one program key.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Profile {
-    /// The program's name, for those that are by name only.
+    /// The program's name. Set only in profiles keyed by name alone.
     name: String,
     runs: u32,
     executes: bool,
@@ -100,22 +101,22 @@ struct Profile {
     runs_away: u32,
     waits: f32,
     bytes: f32,
-    /// Count of changes when it was used last.
+    /// The change counter at the last update, for LRU eviction.
     used: u64,
 }
 
-/// Stored profiles cannot be used.
+/// An error while decoding stored scheduling data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FormatError {
-    /// Another version, or no such file at all.
+    /// The data has another format version or is of a different type.
     #[error("not in this version's format")]
     Version,
-    /// Damaged.
+    /// The data is truncated or corrupt.
     #[error("damaged")]
     Damaged,
 }
 
-/// What is known of programs. Bounded.
+/// A bounded store of programs' resource usage histories.
 #[derive(Debug, Clone, Default)]
 pub struct Profiles {
     by_key: HashMap<u64, Profile>,
@@ -123,10 +124,11 @@ pub struct Profiles {
 }
 
 impl Profiles {
-    /// From their stored form.
+    /// Deserializes stored profiles.
     ///
     /// # Errors
-    /// They are of another version, or damaged: begin with the [default](Self::default), which is empty.
+    /// Fails if the data has another version or is corrupt. Callers should then start from the empty
+    /// [default](Self::default).
     pub fn decode(stored: &[u8]) -> Result<Self, FormatError> {
         let body = stored.strip_prefix(FORMAT).ok_or(FormatError::Version)?;
         let mut list: Vec<(u64, Profile)> = postcard::from_bytes(body).map_err(|_| FormatError::Damaged)?;
@@ -146,17 +148,18 @@ impl Profiles {
         })
     }
 
-    /// In the form to be stored: some tens of bytes for each.
+    /// Serializes the profiles, using a few tens of bytes each.
     pub fn encode(&self) -> Vec<u8> {
         let mut list: Vec<(&u64, &Profile)> = self.by_key.iter().collect();
         list.sort_unstable_by_key(|(key, _)| **key);
         let mut stored = FORMAT.to_vec();
-        // Numbers and short names only, which can always be written to memory.
+        // Serializing numbers and short strings to memory cannot fail.
         stored.extend(postcard::to_allocvec(&list).unwrap_or_default());
         stored
     }
 
-    /// Takes over what `other` knows better, as when two supervisors store what they have learned.
+    /// Merges in the profiles for which `other` has more runs. Used when two supervisors save to the same
+    /// file.
     pub fn merge(&mut self, other: Self) {
         for (key, theirs) in other.by_key {
             match self.by_key.get(&key) {
@@ -168,12 +171,12 @@ impl Profiles {
         self.shrink();
     }
 
-    /// How much has been learned: changes with each run.
+    /// Returns a counter that increases with every update.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// What is known of programs by name, those with the most CPU time first.
+    /// Returns a summary for each program name, by descending CPU time.
     pub fn by_name(&self) -> Vec<Known> {
         let named = self.by_key.values().filter(|profile| !profile.name.is_empty());
         let mut all: Vec<Known> = named
@@ -190,7 +193,7 @@ impl Profiles {
         all
     }
 
-    /// What this program is expected to use, by the most specific past there is.
+    /// Estimates a program's resource usage from the most specific matching profile.
     pub fn estimate(&self, program: &Program) -> Estimate {
         let keys = program.keys();
         let mut known = keys.iter().filter_map(|key| self.by_key.get(key));
@@ -241,13 +244,13 @@ impl Profiles {
         self.shrink();
     }
 
-    /// A run has ended.
+    /// Updates a program's profiles with a completed run.
     pub fn learn(&mut self, program: &Program, run: &Use) {
         self.change(program, |profile| {
             profile.runs = profile.runs.saturating_add(1);
             let weight = 1.0 / profile.runs.min(MEMORY_RUNS) as f32;
             profile.cpu_seconds += (run.cpu.as_secs_f32() - profile.cpu_seconds) * weight;
-            // The most counts, and is forgotten slowly.
+            // Track the peak, decaying it slowly.
             profile.memory = run.memory.max(profile.memory - profile.memory / 16);
             match run.home {
                 Some((waits, bytes)) => {
@@ -256,7 +259,8 @@ impl Profiles {
                     profile.waits += (waits as f32 - profile.waits) * weight;
                     profile.bytes += (bytes as f32 - profile.bytes) * weight;
                 }
-                // What it needed from home once, a node may have by now: so it gets another try some time.
+                // Decay the remote overhead so that a node is eventually retried: it may have cached the
+                // files by now.
                 None => {
                     profile.waits *= 0.98;
                     profile.bytes *= 0.98;
@@ -265,14 +269,14 @@ impl Profiles {
         });
     }
 
-    /// It executes other programs.
+    /// Records that a program spawns other programs.
     pub fn learn_executes(&mut self, program: &Program) {
         self.change(program, |profile| profile.executes = true);
     }
 
-    /// A run has used so much and goes on: so the next ones of its kind are not short either.
+    /// Raises a program's expected CPU time based on an unfinished run that has already used `cpu`.
     pub fn learn_at_least(&mut self, program: &Program, cpu: Duration) {
-        // Who has run for so long runs as long again, as a rule.
+        // Assume that the program will run as long again.
         let least = 2.0 * cpu.as_secs_f32();
         self.change(program, |profile| {
             let weight = 1.0 / (profile.runs + 1).min(MEMORY_RUNS) as f32;
@@ -297,7 +301,7 @@ impl Profiles {
         self.shrink();
     }
 
-    /// Forgets the eighth that was not used for the longest time, if there are too many.
+    /// Evicts the least recently used eighth of the profiles if there are too many.
     fn shrink(&mut self) {
         if self.by_key.len() <= PROFILES_MAX {
             return;

@@ -1,23 +1,24 @@
-//! Which past runs of a program say something about the next one.
+//! Derives the keys that match a program invocation to comparable past runs.
 
-/// Arguments that are looked at.
+/// Maximum number of arguments that contribute to a program's keys.
 const ARGUMENTS_MAX: usize = 64;
 
-/// Bytes of a name that are kept.
+/// Length to which program names are truncated.
 const NAME_BYTES_MAX: usize = 32;
 
-/// How many keys a program has.
+/// Number of profile keys per program.
 pub(crate) const LEVELS: usize = 3;
 
-/// A program that is about to be executed, as the planner knows it: its name, and three keys, from the most to the least specific.
+/// The planner's identity for a program invocation: its name and three keys, from most to least specific.
 ///
-/// | key | same for |
+/// | key | equal for invocations with |
 /// |---|---|
 /// | subject | the same name, options and first operand (`cc1 … parser.c`, `python3 build.py`) |
-/// | kind | the same name, option letters and suffixes of operands (`gcc -c -O -o … .c`) |
+/// | kind | the same name, option letters and operand suffixes (`gcc -c -O -o … .c`) |
 /// | name | the same name |
 ///
-/// Of `-Ifoo` only `-I` counts and of `--color=auto` only `--color`, so that compilations of one project are of one kind.
+/// Option values are ignored (`-Ifoo` counts as `-I`, `--color=auto` as `--color`), so that all compilations
+/// in a project have the same kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program {
     name: String,
@@ -43,12 +44,12 @@ pub enum CpuMatch {
 }
 
 impl Program {
-    /// The program at `path`, with its arguments (the first of which is its name for itself).
+    /// Computes the identity of the program at `path`. `arguments` includes `argv[0]`.
     pub fn new<Word: AsRef<[u8]>>(path: &[u8], arguments: &[Word]) -> Self {
         let name = base_name(path);
         let name = &name[..name.len().min(NAME_BYTES_MAX)];
         let by_name = Key::new().word(name);
-        // Independent of the order, which build tools change.
+        // Use order-independent sets, because build tools reorder arguments.
         let (mut options, mut suffixes, mut subject) = (0u64, 0u64, None);
         let mut all_operands = false;
         for word in arguments.iter().skip(1).take(ARGUMENTS_MAX).map(AsRef::as_ref) {
@@ -93,7 +94,7 @@ impl Program {
         Key(self.pattern).word(fact.as_bytes()).0
     }
 
-    /// The last part of its path.
+    /// Returns the last component of the program's path.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -107,7 +108,7 @@ fn base_name(path: &[u8]) -> &[u8] {
     path.rsplit(|&byte| byte == b'/').next().unwrap_or_default()
 }
 
-/// From the last dot on; nothing of a name without one.
+/// Returns the file name's extension including the dot, or an empty slice if it has none.
 fn suffix(name: &[u8]) -> &[u8] {
     match name.iter().rposition(|&byte| byte == b'.') {
         Some(dot) if dot > 0 => &name[dot..],
@@ -119,7 +120,7 @@ fn bit(number: u64) -> u64 {
     1 << (number % 64)
 }
 
-/// FNV-1a: keys are stored, so they have to be the same in every release.
+/// An FNV-1a hash. Keys are stored on disk, so they must be stable across releases.
 #[derive(Clone, Copy)]
 struct Key(u64);
 
@@ -129,7 +130,7 @@ impl Key {
     }
 
     fn word(self, word: &[u8]) -> Self {
-        // The end counts, too: "a", "bc" is not "ab", "c".
+        // Hash a terminator too, so that "a", "bc" differs from "ab", "c".
         word.iter().chain([&0]).fold(self, |key, &byte| {
             Self((key.0 ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
         })

@@ -1,8 +1,8 @@
-//! The two run queues: programs that need home, and programs that any machine may take.
+//! The two run queues: one for programs that must run at home, and one for programs that can run anywhere.
 //!
-//! Nodes take from the second only. Home takes from the first as long as there is something in it, and helps with the second otherwise. More
-//! urgent programs come first, and of equally urgent ones those that have waited longer. Each queue has a lock of its own, held for a few steps;
-//! whoever finds a queue empty does not take it.
+//! Nodes take only from the second queue. Home drains the first queue before it takes from the second.
+//! Programs are ordered by priority, then by arrival. Each queue has its own briefly held lock, which
+//! consumers skip when the queue is empty.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,13 +11,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Which queue a program waits in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Line {
-    /// It has to run at home.
+    /// The program must run at home.
     Home,
-    /// Any machine may take it.
+    /// The program may run on any machine.
     Any,
 }
 
-/// Urgency, negated so that the most urgent comes first, and the order of arrival.
+/// A queue's sort key: the priority, negated so that the highest comes first, then the arrival number.
 type Rank = (i64, u64);
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl<Job> Queue<Job> {
         self.length.load(Ordering::SeqCst) == 0
     }
 
-    /// Changes what is in it.
+    /// Runs `change` on the locked queue and updates the cached length.
     fn with<T>(&self, change: impl FnOnce(&mut BTreeMap<Rank, Job>) -> T) -> T {
         let mut jobs: MutexGuard<'_, _> = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut jobs);
@@ -48,7 +48,7 @@ impl<Job> Queue<Job> {
         result
     }
 
-    /// The first that fits.
+    /// Removes and returns the first job that satisfies `fits`.
     fn take(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         if self.is_empty() {
             return None;
@@ -69,7 +69,7 @@ fn take_out<Job>(jobs: &mut BTreeMap<Rank, Job>, is_it: impl Fn(&Job) -> bool) -
         .collect()
 }
 
-/// Programs that wait. See the [module](self).
+/// Queues of programs that are waiting for capacity. See the [module](self).
 #[derive(Debug)]
 pub struct RunQueues<Job> {
     home: Queue<Job>,
@@ -95,29 +95,30 @@ impl<Job> RunQueues<Job> {
         }
     }
 
-    /// Adds a program. A higher priority is more urgent.
+    /// Enqueues a job. Higher priorities run first.
     pub fn push(&self, line: Line, priority: i32, job: Job) {
         let arrival = self.arrivals.fetch_add(1, Ordering::SeqCst) as u64;
         self.queue(line)
             .with(|jobs| jobs.insert((-i64::from(priority), arrival), job));
     }
 
-    /// What a node with room takes: the first that may run there.
+    /// Dequeues a job for a node: the first in the shared queue that satisfies `fits`.
     pub fn take_for_node(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         self.any.take(fits)
     }
 
-    /// What home takes when it has room: what needs it, otherwise the first of the others that may run there.
+    /// Dequeues a job for home: a home-only job if there is one, otherwise the first shared job that
+    /// satisfies `fits`.
     pub fn take_for_home(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         self.home.take(|_| true).or_else(|| self.any.take(fits))
     }
 
-    /// Whether nobody waits.
+    /// Returns whether both queues are empty.
     pub fn is_empty(&self) -> bool {
         self.home.is_empty() && self.any.is_empty()
     }
 
-    /// Takes those out that `is_it` says.
+    /// Removes and returns all jobs that satisfy `is_it`.
     pub fn remove(&self, is_it: impl Fn(&Job) -> bool) -> Vec<Job> {
         let queues = [&self.home, &self.any].into_iter();
         queues
@@ -126,7 +127,8 @@ impl<Job> RunQueues<Job> {
             .collect()
     }
 
-    /// Gives those that `is_it` says another priority; they keep their time of arrival. False if there are none.
+    /// Sets the priority of all jobs that satisfy `is_it`, keeping their arrival order. Returns `false` if
+    /// none match.
     pub fn set_priority(&self, priority: i32, is_it: impl Fn(&Job) -> bool) -> bool {
         let change = |queue: &Queue<Job>| {
             queue.with(|jobs| {
@@ -144,7 +146,7 @@ impl<Job> RunQueues<Job> {
         change(&self.any) || at_home
     }
 
-    /// What is made of each program in a queue, in its order, with its priority.
+    /// Maps each job in a queue and its priority through `show`, in queue order.
     pub fn list<T>(&self, line: Line, show: impl Fn(&Job, i32) -> T) -> Vec<T> {
         self.queue(line).with(|jobs| {
             jobs.iter()
@@ -187,7 +189,7 @@ mod tests {
         assert_eq!(queues.take_for_node(|_| true), None);
     }
 
-    /// Each program is taken once, by a machine that may, however the threads are interleaved.
+    /// Each job is taken exactly once, by an eligible machine, however the threads interleave.
     #[test]
     fn machines_take_side_by_side() {
         const JOBS: u64 = 1000;
@@ -198,7 +200,7 @@ mod tests {
             let mut random = Random::new(adder);
             start.wait();
             for number in 0..JOBS / 2 {
-                // Odd ones need home.
+                // Odd-numbered jobs must run at home.
                 let line = if adder == 1 { Line::Home } else { Line::Any };
                 queues.push(line, random.index(3) as i32, number * 2 + adder);
             }

@@ -1,4 +1,5 @@
-//! Jobs that begin at home although their user names a node, because the last time they did little there but wait for home.
+//! Records jobs that should start at home although the user names a node, because their last run there mostly
+//! waited for home.
 
 use std::time::Duration;
 
@@ -6,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{FormatError, Program};
 
-/// First bytes of the stored form; a change of the format changes the number.
+/// Magic prefix of the `starts` file. The version number changes with the format.
 const FORMAT: &[u8] = b"afield starts 1\n";
 
-/// Most that are remembered. The oldest go.
+/// Maximum number of recorded jobs. The oldest are evicted.
 const STARTS_MAX: usize = 1024;
 
-/// One kind of job on one node.
+/// The time that one kind of job lost on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Start {
     key: u64,
@@ -20,18 +21,19 @@ struct Start {
     lost: Duration,
 }
 
-/// Which jobs begin at home.
+/// The set of jobs that start at home instead of on their node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Starts {
-    /// The oldest first.
+    /// The recorded jobs, oldest first.
     all: Vec<Start>,
 }
 
 impl Starts {
-    /// From the stored form.
+    /// Deserializes the stored list of jobs.
     ///
     /// # Errors
-    /// It is of another version, or damaged: begin with the [default](Self::default), which is empty.
+    /// Fails if the data has another version or is corrupt. Callers should then start from the empty
+    /// [default](Self::default).
     pub fn decode(stored: &[u8]) -> Result<Self, FormatError> {
         let body = stored.strip_prefix(FORMAT).ok_or(FormatError::Version)?;
         let mut all: Vec<Start> = postcard::from_bytes(body).map_err(|_| FormatError::Damaged)?;
@@ -39,21 +41,21 @@ impl Starts {
         Ok(Self { all })
     }
 
-    /// In the form to be stored.
+    /// Serializes the list of jobs for storage.
     pub fn encode(&self) -> Vec<u8> {
         let mut stored = FORMAT.to_vec();
-        // Numbers and names only, which can always be written to memory.
+        // Serializing numbers and strings to memory cannot fail.
         stored.extend(postcard::to_allocvec(&self.all).unwrap_or_default());
         stored
     }
 
-    /// What such a job has lost by waiting for home when it ran on this node, if it is to begin at home.
+    /// Returns the time that `program` lost waiting for home on `node`, if it should now start at home.
     pub fn lost(&self, program: &Program, node: &str) -> Option<Duration> {
         let found = self.all.iter().find(|start| start.is_of(program, node));
         found.map(|start| start.lost)
     }
 
-    /// The next such job begins at home.
+    /// Records that `program` should start at home instead of on `node`.
     pub fn note(&mut self, program: &Program, node: &str, lost: Duration) {
         self.forget(program, node);
         if self.all.len() >= STARTS_MAX {
@@ -66,7 +68,7 @@ impl Starts {
         });
     }
 
-    /// The next such job begins on its node again.
+    /// Removes the record for `program`, so that it starts on `node` again.
     pub fn forget(&mut self, program: &Program, node: &str) {
         self.all.retain(|start| !start.is_of(program, node));
     }

@@ -1,4 +1,4 @@
-//! A build in simulated time, on a home and nodes that have a part of a CPU each: how much of all their CPU time it uses.
+//! Simulates a build on a home and nodes that each have a fraction of a CPU, and measures their utilization.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ const NODE_CPUS: f64 = 0.25;
 const NODES: usize = 4;
 const FILES: usize = 40;
 
-/// Seconds between two reports of nodes, with what programs have used there.
+/// Seconds between node reports, which include the programs' CPU time.
 const REPORTS: f64 = 1.0;
 
-/// Seconds between two looks whether a program should move.
+/// Seconds between checks for a program to migrate.
 const LOOKS: f64 = 0.25;
 
-/// Seconds after which a program is where it moves to. For most of them it computes.
+/// Duration of a migration in seconds. The program keeps running for most of it.
 const MOVE: f64 = 0.4;
 
-/// Seconds for which a home that shares its machine gets as much of it.
+/// Seconds between changes in home's CPU share when its machine is shared.
 const CROWDS: f64 = 2.0;
 
-/// CPU time of an assembler.
+/// CPU seconds of one assembler run.
 const ASSEMBLES: f64 = 0.04;
 
 fn load(part: f64) -> Load {
@@ -41,19 +41,20 @@ fn load(part: f64) -> Load {
 struct Running {
     ticket: Ticket,
     compiles: bool,
-    /// 0 for home.
+    /// The index of the program's machine, where 0 is home.
     at: usize,
     began: f64,
-    /// CPU time that it still needs, and that it has had where it is.
+    /// Remaining CPU time. `used` is the CPU time on the current machine.
     left: f64,
     used: f64,
     next_look: f64,
 }
 
-/// `make` with one program more than there are machines: a compiler for each file, and an assembler after it.
+/// A simulated `make` with one more job slot than machines. Each file needs a compiler run, then an assembler
+/// run.
 struct Build {
     planner: Planner,
-    /// Home's, and each node's.
+    /// All machines, starting with home.
     sites: Vec<Site>,
     running: Vec<Running>,
     now: f64,
@@ -95,7 +96,7 @@ impl Build {
         });
     }
 
-    /// Programs compute for a moment.
+    /// Advances all running programs by one time step.
     fn compute(&mut self, home_cpus: f64) {
         let time = self.time();
         let mut counts = [0; NODES + 1];
@@ -124,7 +125,7 @@ impl Build {
         }
     }
 
-    /// Files that have just been built.
+    /// Retires finished programs and returns the number of files just completed.
     fn end(&mut self) -> usize {
         let (ended, running) = std::mem::take(&mut self.running)
             .into_iter()
@@ -155,7 +156,7 @@ impl Build {
         }
     }
 
-    /// Seconds until all is built, by what it would take if no machine ever had nothing to do.
+    /// Runs the build and returns its duration relative to the ideal in which no machine is ever idle.
     fn run(&mut self, seed: u64, shares: bool) -> f64 {
         let mut random = Random::new(seed);
         let mut sizes: Vec<f64> = (0..FILES).map(|_| 0.9 + 0.2 * random.fraction()).collect();
@@ -195,7 +196,7 @@ impl Build {
     }
 }
 
-/// Mean over many builds of how long they take, each after one by which programs are known.
+/// Returns the mean relative duration of many builds, each preceded by a build that trains the profiles.
 fn mean(shares: bool) -> f64 {
     const SEEDS: u64 = 20;
     let ratios = (0..SEEDS).map(|seed| {
@@ -213,7 +214,8 @@ fn slow_machines_are_used_to_the_end_of_a_build() {
     assert!(ratio < 1.1, "{ratio}");
 }
 
-/// Others have most of home's machine for half of the time: what waits for a CPU there must not look as if it needed none.
+/// External load takes most of home's CPU half of the time. Programs starved there must not appear to need no
+/// CPU.
 #[test]
 fn a_home_that_gets_little_of_its_machine_does_not_keep_all() {
     let ratio = mean(true);

@@ -1,13 +1,14 @@
-//! Long programs on a home and some nodes that others use as well, in simulated time: what moving them gains, and that it ends.
+//! Simulates long programs on a home and several nodes with external load, to check that migration pays off
+//! and does not oscillate.
 //!
-//! `AFIELD_SIM_SEED` runs one seed again.
+//! Set `AFIELD_SIM_SEED` to repeat one seed.
 
 use std::time::Duration;
 
 use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, Site, Ticket, Use};
 
 const STEP: f64 = 0.25;
-/// Seconds for which a program stands still when it moves.
+/// Seconds for which a migration pauses a program.
 const PAUSE: f64 = 0.5;
 const JOBS: usize = 40;
 
@@ -21,12 +22,12 @@ struct Machine {
 struct Job {
     arrives: f64,
     left: f64,
-    /// CPU time here, which begins anew on another machine.
+    /// CPU time on the current machine, reset by a migration.
     used: f64,
     at: Option<(usize, Ticket)>,
-    /// Where it goes, and when it is there.
+    /// The target machine and arrival time of a migration in progress.
     moves_to: Option<(usize, f64)>,
-    /// Machines that it has been on.
+    /// The machines that the job has run on, in order.
     way: Vec<usize>,
     ended: f64,
 }
@@ -44,7 +45,7 @@ fn report(machine: &Machine) -> Load {
     }
 }
 
-/// Mean time from arrival to end, and where each job has been.
+/// Runs the simulation. Returns the mean turnaround time and the machines that each job ran on.
 fn run(seed: u64, moves: bool) -> (f64, Vec<Vec<usize>>) {
     let mut random = Random::new(seed);
     let home = Machine {
@@ -80,7 +81,7 @@ fn run(seed: u64, moves: bool) -> (f64, Vec<Vec<usize>>) {
         let time = Duration::from_secs_f64(now);
         if now % 1.0 == 0.0 {
             for machine in &mut machines {
-                // Others come for half a minute or so.
+                // External load lasts about half a minute.
                 if random.fraction() < 0.04 {
                     machine.others = (random.index(3) as f64 - 1.0).max(0.0) * machine.cpus;
                 }
@@ -106,7 +107,7 @@ fn run(seed: u64, moves: bool) -> (f64, Vec<Vec<usize>>) {
             let count = jobs.iter_mut().filter(here).count() as f64;
             let part = match machine.site {
                 Site::Home => machine.cpus / (count + machine.others),
-                // Guests get what others leave, and a little.
+                // Guests get the CPU time that external load leaves, with a small minimum.
                 Site::Node(_) => (machine.cpus - machine.others).max(0.05) / count,
             };
             for job in jobs.iter_mut().filter(here) {
@@ -181,7 +182,7 @@ fn one_program_moves_at_a_time_and_none_that_waits() {
     });
     let node: NodeId = planner.node("node");
     planner.heard(Site::Node(node), report(&busy(4.0, 0.0)), Duration::ZERO);
-    // Two share the CPU, and one waits for them.
+    // Two programs share the CPU, and the third waits for them.
     for at in 1..=20 {
         planner.used(tickets[0], seconds(at) / 2, true, seconds(at));
         planner.used(tickets[1], seconds(at) / 2, true, seconds(at));
@@ -190,7 +191,7 @@ fn one_program_moves_at_a_time_and_none_that_waits() {
             assert_eq!(planner.relocate(seconds(at)), None);
         }
     }
-    // Both that compute are found waiting when they are to move, and compute again later.
+    // Both CPU-bound programs are blocked when their migration is due, and run again later.
     let postponed = [(); 2].map(|()| {
         let relocation = planner.relocate(seconds(20)).unwrap();
         planner.postponed();
@@ -210,11 +211,11 @@ fn one_program_moves_at_a_time_and_none_that_waits() {
     let second = planner.relocate(seconds(22)).unwrap();
     assert!(second.ticket != first.ticket && second.ticket != tickets[2]);
     planner.relocated(Some(seconds(1)), seconds(23));
-    // Each has a CPU of its own now.
+    // Each program now has its own CPU.
     assert_eq!(planner.relocate(seconds(60)), None);
 }
 
-/// Home has nothing to do, and the program has far to go on a node with a quarter of a CPU.
+/// Home is idle while a program with much work left runs on a node with a quarter of a CPU.
 #[test]
 fn a_program_comes_home_from_a_slow_node_unless_the_user_wants_it_there() {
     let machine = |site, cpus| Machine {
@@ -261,7 +262,7 @@ fn a_program_comes_home_from_a_slow_node_unless_the_user_wants_it_there() {
             ..run
         };
         planner.ended(away.ticket, &run, seconds(30));
-        // What it has computed on the node counts, too.
+        // The profile includes the CPU time used on the node.
         let known = planner.profiles().by_name()[0].cpu;
         assert_eq!(known > seconds(20), !prefers_nodes, "{known:?}");
     }

@@ -1,6 +1,7 @@
-//! A home with many unequal nodes and bursts of jobs, in simulated time: how the planner does against one that knows everything.
+//! Simulates bursts of jobs on many heterogeneous nodes, and compares the planner with an omniscient
+//! scheduler.
 //!
-//! `AFIELD_SIM_SEED` runs one seed again.
+//! Set `AFIELD_SIM_SEED` to repeat one seed.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
@@ -8,12 +9,12 @@ use std::time::Duration;
 
 use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, Site, Ticket, Use};
 
-/// A machine as it really is.
+/// The true state of a simulated machine.
 struct Machine {
     cpus: u32,
     speed: f64,
     round_trip: f64,
-    /// CPUs that others use now.
+    /// Number of CPUs currently used by external load.
     others: u32,
     ours: u32,
 }
@@ -24,7 +25,7 @@ impl Machine {
     }
 }
 
-/// A program to run: its kind, and what it really needs.
+/// A simulated program, with its kind and true resource needs.
 #[derive(Clone, Copy)]
 struct Job {
     kind: usize,
@@ -41,13 +42,13 @@ enum What {
         job: usize,
         ticket: usize,
     },
-    /// Load reports are asked for.
+    /// Nodes are queried for their load.
     Look,
-    /// What others use on a machine changes.
+    /// The external load on machines changes.
     Others,
 }
 
-/// When, a number that tells events of one moment apart, and what.
+/// A simulation event: its time, a tie-breaking sequence number, and its kind.
 #[derive(Clone, Copy)]
 struct Event(f64, u64, What);
 
@@ -71,7 +72,7 @@ impl PartialEq for Event {
 
 impl Eq for Event {}
 
-/// What a program costs beside computing and waiting, wherever it goes on a node.
+/// Fixed startup overhead of a program on any node, in seconds.
 const START: f64 = 0.02;
 
 /// Seconds that a job takes on a machine.
@@ -86,7 +87,8 @@ struct World {
 }
 
 impl World {
-    /// Nodes of one to sixteen CPUs that differ in speed by a factor of four, and in distance by a hundred.
+    /// Generates jobs and nodes. Nodes have 1 to 16 CPUs and vary by a factor of 4 in speed and 100 in
+    /// latency.
     fn new(seed: u64, nodes: usize, bursts: usize) -> Self {
         let mut random = Random::new(seed);
         let machines: Vec<Machine> = (0..nodes)
@@ -99,7 +101,7 @@ impl World {
             })
             .collect();
         let all_cpus: u32 = machines.iter().map(|machine| machine.cpus).sum();
-        // Kinds of programs, from 0.2 s to some 10 s; each run differs from its kind's usual one.
+        // Program kinds take 0.2 s to about 10 s. Each run deviates from its kind's mean.
         let kinds: Vec<(f64, f64)> = (0..20)
             .map(|_| (0.2 * 50f64.powf(random.fraction()), 10.0 * random.fraction()))
             .collect();
@@ -121,13 +123,13 @@ impl World {
         Self { machines, jobs, seed }
     }
 
-    /// Runs all jobs, first come, first served; `planned` with the planner, otherwise each where it really ends first. Gives the mean time from
-    /// arrival to end, and when all had ended.
+    /// Runs all jobs in arrival order, placed by the planner if `planned` is set and otherwise on the truly
+    /// fastest free machine. Returns the mean turnaround time and the makespan.
     fn run(mut self, planned: bool) -> (f64, f64) {
         let mut random = Random::new(self.seed ^ 1);
         let home = Load {
             cpus: 1,
-            // Nothing runs at home here: what has no room waits.
+            // Nothing runs at home in this simulation: jobs wait for a free node.
             busy: 1e6,
             memory_free: 0,
             speed: 1.0,
@@ -174,7 +176,7 @@ impl World {
                     }
                 }
                 What::Look => {
-                    // At the start all are asked once, as sessions begin with that.
+                    // Query all nodes initially, as happens when sessions start.
                     let due = if now == 0.0 {
                         nodes.clone()
                     } else {
@@ -196,7 +198,7 @@ impl World {
                     push(&mut events, now + 0.1, What::Look);
                 }
                 What::Others => {
-                    // A tenth of the nodes is used by others, for a minute or so each.
+                    // A tenth of the nodes have external load, for about a minute each.
                     for machine in &mut self.machines {
                         if random.fraction() < 0.02 {
                             machine.others = match random.fraction() < 0.1 {
@@ -235,7 +237,7 @@ impl World {
                 waiting.pop_front();
                 let place = &mut self.machines[machine];
                 place.ours += 1;
-                // Where others compute as well, all share.
+                // CPUs are shared equally with external load.
                 let sharing = f64::from(place.ours + place.others) / f64::from(place.cpus);
                 let takes = time_on(place, wanted) * sharing.max(1.0);
                 let ticket = tickets.len().saturating_sub(1);
@@ -249,7 +251,8 @@ impl World {
     }
 }
 
-/// How much longer jobs take than with a planner that knows everything: on average, and until all have ended.
+/// Returns the planner's relative excess over the omniscient scheduler, in mean turnaround time and in
+/// makespan.
 fn loss(seed: u64, nodes: usize, bursts: usize) -> (f64, f64) {
     let (mean, last) = World::new(seed, nodes, bursts).run(true);
     let (best_mean, best_last) = World::new(seed, nodes, bursts).run(false);
@@ -280,7 +283,7 @@ fn the_planner_is_close_to_one_that_knows_everything() {
     check(100, 4, 3);
 }
 
-/// Ten bursts: in a shorter run, one long job that lands on a slow node decides when all have ended.
+/// Uses ten bursts, because in a shorter run one long job on a slow node would dominate the makespan.
 #[test]
 #[ignore = "long run"]
 fn a_thousand_unequal_nodes() {

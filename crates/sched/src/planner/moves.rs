@@ -1,65 +1,69 @@
-//! The choice to move a program that runs.
+//! Decides when to migrate a running program.
 //!
-//! Long programs stand where there was room when they began. When a machine is free now, the one moves that loses most where it is, if it gains enough: what it still has to
-//! compute is guessed from its kind's past and from what it has computed itself, and a move costs what moves have cost before.
-//! So the last programs of a build do not end on the slowest nodes while home has nothing to do.
+//! Long programs are placed wherever capacity was free when they started. When a machine becomes free, the
+//! program that suffers most on its current machine migrates there if the gain is large enough. Its remaining
+//! work is estimated from its profile and its CPU time so far, and the cost from earlier migrations. The last
+//! programs of a build thus do not finish on the slowest nodes while home is idle.
 //!
-//! Nothing goes back and forth: one program moves at a time, only to a CPU that is free, never to where it came from, and after each move it rests for twice as long.
+//! To prevent oscillation, only one program migrates at a time, only to a free CPU, and never back to its
+//! previous machine. Its cooldown doubles after each migration.
 
 use std::time::Duration;
 
 use super::{CPU_PART_MIN, Followed, Machine, NodeId, Planner, Site, Ticket, computing};
 
-/// A program that should go on elsewhere.
+/// A proposal to migrate a running program.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Relocation {
-    /// Which.
+    /// The program to migrate.
     pub ticket: Ticket,
-    /// Where to.
+    /// The target machine.
     pub to: Site,
 }
 
-/// A program stays where it is for so long, and wants to compute, before it moves; doubled with each of its moves.
+/// Minimum time that a CPU-bound program stays on a machine before migrating. Doubles with each migration.
 const REST: Duration = Duration::from_secs(3);
 
-/// The same before the first move of one whose kind is known.
+/// Minimum time before the first migration of a program that has a profile.
 const REST_KNOWN: Duration = Duration::from_millis(500);
 
-/// A machine is free for so long before a running program moves there: a build tool starts its next program soon after one has ended.
+/// How long a machine must be free before it becomes a migration target. A build tool starts its next program
+/// soon after one exits.
 const FREE_TIME_MIN: Duration = Duration::from_millis(200);
 
-/// After a move that failed, nothing moves for so long; doubled with each failure in a row.
+/// Back-off for all migrations after one fails. Doubles with each consecutive failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The longest such time.
+/// Maximum back-off after failed migrations.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// What is left has to take so many times as long where a program is.
+/// Minimum ratio of a program's remaining time on its current machine to that on the target.
 const GAIN_FACTOR: f64 = 1.2;
 
-/// And so many seconds longer.
+/// Minimum number of seconds that a migration must save.
 const GAIN_SECONDS_MIN: f64 = 0.5;
 
-/// Seconds that a move costs, until that is known better.
+/// Initial estimate of a migration's cost, in seconds.
 const MOVE_SECONDS: f64 = 0.5;
 
-/// Thousandths of a CPU that a program has to want.
+/// Minimum CPU demand of a migration candidate, in thousandths of a CPU.
 const WANTS_MIN: u32 = 500;
 
-/// What the planner knows of moves.
+/// The planner's migration state.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    /// The one that is being made.
+    /// The migration in progress.
     current: Option<Relocation>,
-    /// No other begins before.
+    /// The earliest time at which another migration may start.
     next_at: Duration,
     failures: u32,
-    /// What they have cost, in seconds.
+    /// Moving average of the cost of migrations, in seconds.
     cost: Option<f64>,
 }
 
 impl Planner {
-    /// The program that should move now, if one should. Say what has become of it with [`relocated`](Self::relocated): until then there is no other.
+    /// Proposes a migration if one is worthwhile. No other is proposed until the result is reported with
+    /// [`relocated`](Self::relocated).
     pub fn relocate(&mut self, now: Duration) -> Option<Relocation> {
         let usual = self.usual_busy();
         let mut is_any_free = self.home.look_if_free(now, 0.0);
@@ -70,7 +74,8 @@ impl Planner {
             return None;
         }
         let candidates = self.tickets.iter().filter_map(|(&ticket, followed)| {
-            // What it executes from then on is on the node, too: only where the user wants that does it go.
+            // A migrated program's future children would also run on the node, so move such a parent only if
+            // the user prefers nodes.
             let is_needed = followed.executes && self.reluctance <= 1.0;
             let rests = followed.wants < WANTS_MIN || now < followed.rests_until || is_needed;
             let name = followed.program.name();
@@ -86,7 +91,7 @@ impl Planner {
             (slowdown > 1.0).then_some((left, ticket))
         });
         let (here, ticket) = candidates.max_by(|(one, first), (other, second)| {
-            // Of equals the one that began last.
+            // Break ties in favour of the most recently started program.
             one.total_cmp(other).then(first.cmp(second))
         })?;
         let followed = self.tickets.get(&ticket)?;
@@ -117,13 +122,13 @@ impl Planner {
             ticket: Ticket(ticket),
             to,
         };
-        // Nobody else gets its place meanwhile.
+        // Reserve a CPU on the target during the migration.
         self.machine(to).taken += 1000;
         self.moves.current = Some(relocation);
         Some(relocation)
     }
 
-    /// What has become of the move: what it has cost, or that the program is where it was.
+    /// Reports the result of the current migration: its cost, or `None` if it failed.
     pub fn relocated(&mut self, cost: Option<Duration>, now: Duration) {
         let Some(Relocation { ticket, to }) = self.moves.current.take() else {
             return;
@@ -141,7 +146,7 @@ impl Planner {
                 moves.failures += 1;
             }
         }
-        // It may have ended.
+        // The program may have exited.
         let Some(followed) = self.tickets.get(&ticket.0) else {
             return;
         };
@@ -150,7 +155,7 @@ impl Planner {
             return;
         };
         if cost.is_none() {
-            // The reason is most often one that stays.
+            // The cause of a failure is usually permanent.
             followed.rests_until = Duration::MAX;
             return;
         }
@@ -168,7 +173,8 @@ impl Planner {
         machine.recent_memory += memory;
     }
 
-    /// The program that was to move waits at this moment: it does not move before it has been seen computing again.
+    /// Cancels the proposed migration because the program is blocked. It becomes a candidate again once it is
+    /// seen using the CPU.
     pub fn postponed(&mut self) {
         let Some(Relocation { ticket, to }) = self.moves.current.take() else {
             return;
@@ -179,7 +185,8 @@ impl Planner {
         }
     }
 
-    /// CPU time that a program has had, as it would be at home: since it was looked at last it has gone on, if it is one that computes.
+    /// Estimates a program's CPU time so far at home's speed, extrapolating from the last sample if it is
+    /// CPU-bound.
     fn computed(&self, followed: &Followed, now: Duration) -> Duration {
         let (used, at) = followed.looked;
         match followed.wants < WANTS_MIN {
@@ -192,7 +199,8 @@ impl Planner {
         }
     }
 
-    /// CPU time that a program is expected to need yet, as it would be at home. Who has computed for longer than his kind does goes on for as long again, as a rule.
+    /// Estimates a program's remaining CPU time at home's speed. A program that has outrun its profile is
+    /// expected to run as long again.
     fn left(&self, followed: &Followed, now: Duration) -> Duration {
         let used = self.computed(followed, now);
         let whole = self.profiles.estimate(&followed.program).cpu;
@@ -202,7 +210,7 @@ impl Planner {
         }
     }
 
-    /// How many times as long computing takes on a machine as on one of home's CPUs alone.
+    /// Returns the slowdown on `site` relative to an uncontended CPU at home.
     fn slowdown(&self, site: Site, now: Duration) -> f64 {
         match site {
             Site::Home => self.home.sharing(now) / self.home.part(),
@@ -216,7 +224,7 @@ impl Planner {
 }
 
 impl Machine {
-    /// Notes whether there is room for a program now.
+    /// Returns whether the machine can accept a program now, and updates `free_since`.
     fn look_if_free(&mut self, now: Duration, usual: f64) -> bool {
         let is_free = self.room(now, usual) >= CPU_PART_MIN && !self.is_closed();
         self.free_since = is_free.then(|| self.free_since.unwrap_or(now));
@@ -229,7 +237,7 @@ impl Machine {
     }
 }
 
-/// When a program may move for the first time, of whose kind so many runs are known.
+/// Returns the earliest time for a program's first migration, given the number of `runs` in its profile.
 pub(super) fn rests_first(runs: u32, now: Duration) -> Duration {
     now + if runs == 0 { REST } else { REST_KNOWN }
 }
