@@ -1,8 +1,9 @@
-//! Guests that look at the threads of others: leak checks and crash reporters attach to a thread, wait until it has stopped, read its
-//! registers and let it go.
+//! Emulates `ptrace` attachment between guests. Leak checkers and crash reporters attach to a thread, wait
+//! for it to stop, read its registers and detach.
 //!
-//! The kernel allows a thread one tracer, which is afield's. So it is afield that stops the thread, as it does for reasons of its own (see
-//! [`super::quiesce`]), and that answers for the kernel. A guest cannot let a thread run under its control.
+//! A thread can have only one tracer, which is already afield's. So afield stops the thread, using its own
+//! mechanism (see [`super::quiesce`]), and answers in place of the kernel. A guest cannot resume a thread
+//! while staying attached.
 
 use std::sync::Arc;
 
@@ -14,39 +15,40 @@ use crate::sys::ptrace;
 use crate::sys::seccomp::{Answer, Listener};
 use afield_mount::session::Shared;
 
-/// What a wait says of a thread that has stopped for its debugger.
+/// The wait status of a thread stopped by `PTRACE_ATTACH`.
 const STOPPED: i32 = libc::SIGSTOP << 8 | 0x7f;
 
-/// A thread that a guest has attached to.
+/// State of a thread that a guest has attached to with `ptrace`.
 #[derive(Debug)]
 pub(super) struct Attached {
-    /// Home pid of that guest.
+    /// Home pid of the attaching guest.
     by: u32,
     stopped: bool,
-    /// It knows that the thread has stopped.
+    /// Whether a wait call has already reported the stop.
     told: bool,
     waiting: Option<Waiter>,
 }
 
-/// A guest's thread that waits for the stop (`wait4`). If nobody answers it, there is no such thread any more.
+/// A `wait4` call that waits for an attached thread to stop. Dropping it answers the call, by default as if
+/// the thread were gone.
 #[derive(Debug)]
 pub struct Waiter {
-    /// The thread.
+    /// The thread blocked in `wait4`.
     pub tid: i32,
-    /// Where its call was notified, and as what.
+    /// The call's seccomp listener and notification id.
     pub listener: Arc<Listener>,
     pub notification: u64,
-    /// Where the status goes, or 0.
+    /// Guest address for the wait status, or 0.
     pub place: u64,
-    /// What the call returns if nobody has an answer.
+    /// The result that the call returns when this value is dropped.
     pub otherwise: i64,
 }
 
 impl Waiter {
-    /// The thread that it knows as `inner` has stopped.
+    /// Completes the wait, reporting that the thread with sandbox id `inner` has stopped.
     fn tell(mut self, mount: &Shared, inner: u32) {
         mount.with_memory(Box::new(move |_| {
-            // All of it goes with the closure: it answers when it is dropped.
+            // Move all of `self` into the closure, because dropping it answers the call.
             let waiter = &mut self;
             let written = match waiter.place {
                 0 => Ok(()),
@@ -70,7 +72,7 @@ impl Drop for Waiter {
 }
 
 impl Tracer {
-    /// A guest attaches to a thread of another one, which is to stop.
+    /// Attaches guest `by` to another guest's thread and starts stopping that thread.
     pub fn attach(&mut self, by: u32, tid: i32) -> Result<(), i32> {
         let thread = self.threads.get_mut(&tid).ok_or(libc::ESRCH)?;
         if thread.pid == by || thread.attached.is_some() {
@@ -92,7 +94,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// A guest waits until a thread has stopped for it.
+    /// Handles a wait by guest `by` for the stop of a thread that it has attached to.
     pub fn wait_for_attached(&mut self, by: u32, (tid, inner): (i32, u32), waits: bool, mut waiter: Waiter) {
         let Ok(attached) = self.attached(by, tid) else {
             return;
@@ -107,26 +109,26 @@ impl Tracer {
         }
     }
 
-    /// A set of registers (`NT_PRSTATUS` and the like) of a thread that has stopped for a guest.
+    /// Reads a register set, such as `NT_PRSTATUS`, of a stopped thread that guest `by` has attached to.
     pub fn registers_of_attached(&mut self, by: u32, tid: i32, kind: u64) -> Result<Vec<u8>, i32> {
         self.stopped_for(by, tid)?;
         ptrace::register_set(tid, kind).map_err(|error| crate::sys::errno(&error))
     }
 
-    /// Whether a thread has stopped for a guest.
+    /// Checks that a thread is stopped and attached to by guest `by`; fails with `ESRCH` otherwise.
     pub fn stopped_for(&mut self, by: u32, tid: i32) -> Result<(), i32> {
         let stopped = self.attached(by, tid)?.stopped;
         stopped.then_some(()).ok_or(libc::ESRCH)
     }
 
-    /// A guest lets a thread go.
+    /// Detaches guest `by` from a thread and resumes the thread.
     pub fn detach(&mut self, by: u32, tid: i32) -> Result<(), i32> {
         self.stopped_for(by, tid)?;
         self.let_go(tid);
         Ok(())
     }
 
-    /// A guest has ended: whoever it had attached to goes on.
+    /// Resumes all threads that the exited guest `by` had attached to.
     pub(super) fn debugger_ended(&mut self, by: u32) {
         let is_its = |attached: &Attached| attached.by == by;
         let threads = self.threads.iter();
@@ -152,14 +154,15 @@ impl Tracer {
         attached.ok_or(libc::ESRCH)
     }
 
-    /// Whether a thread that somebody has attached to has not stopped yet.
+    /// Returns whether any thread that a guest has attached to has yet to stop.
     pub(super) fn awaits_attached(&self) -> bool {
         let runs = |attached: &Attached| !attached.stopped;
         let mut threads = self.threads.values();
         threads.any(|thread| thread.attached.as_ref().is_some_and(runs))
     }
 
-    /// Those of them that have stopped meanwhile are told of. What the others wait for at home is interrupted there, without their notice.
+    /// Reports attached threads that have now stopped. Transparently interrupts the forwarded calls of those
+    /// that have not.
     pub(super) fn check_attached(&mut self) {
         for (&tid, thread) in &mut self.threads {
             let Some(attached) = thread.attached.as_mut().filter(|attached| !attached.stopped) else {

@@ -1,8 +1,9 @@
-//! `CLONE_PIDFD`: the caller's descriptor of its child becomes home's.
+//! `CLONE_PIDFD`: replaces the child's node-local pidfd with a pidfd at home.
 //!
-//! The node's kernel makes one of its own with the guest. It tells of the guest's end, which is before the deputy's: who polls it
-//! would find that the child cannot be waited for yet. So before the fork returns, the caller makes a few more calls: it opens the
-//! child's descriptor as any (which gives home's), puts it into the other's place, and closes the spare number.
+//! The pidfd from the node's kernel becomes readable when the guest exits, which is before its deputy exits,
+//! so a poller would find that the child cannot be reaped yet. Before the fork returns, the tracer therefore
+//! injects three calls: `pidfd_open` (which is forwarded and yields home's pidfd), `dup3` over the original
+//! descriptor, and `close` of the temporary descriptor.
 
 use tracing::debug;
 
@@ -10,15 +11,15 @@ use super::{Resume, Tracer, Within};
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Registers};
 
-/// A handover under way.
+/// State of a pidfd replacement in progress.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// What the caller goes on with.
+    /// The registers with which the caller resumes.
     registers: Registers,
-    /// The descriptor that the caller has been given.
+    /// The pidfd number that `clone` returned to the caller.
     given: u32,
     step: Step,
-    /// The step's call has begun.
+    /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
 
@@ -40,7 +41,8 @@ impl Step {
 }
 
 impl Tracer {
-    /// Begins, for a thread at the end of its fork that goes on with these registers. False: it has to do with what it has.
+    /// Starts replacing the pidfd of a thread stopped at the end of its fork; it later resumes with
+    /// `registers`. Returns false if the thread must keep the node-local pidfd.
     pub(super) fn hand_over(&mut self, tid: i32, registers: Registers, place: u64, child: u32) -> bool {
         let mut given = [0; 4];
         if memory::read(tid, place, &mut given).is_err() {
@@ -55,7 +57,7 @@ impl Tracer {
         self.make_step(tid, handover)
     }
 
-    /// Has the thread make a step's call.
+    /// Injects the system call for the current step of a pidfd replacement.
     fn make_step(&mut self, tid: i32, handover: Handover) -> bool {
         let (number, arguments) = handover.step.call(handover.given);
         let mut registers = handover.registers;
@@ -78,7 +80,7 @@ impl Tracer {
         true
     }
 
-    /// A step's call begins or has ended.
+    /// Handles the entry or exit stop of a call injected to replace a pidfd.
     pub(super) fn handed_over(&mut self, tid: i32, mut handover: Box<Handover>) {
         if !handover.begun {
             handover.begun = true;
@@ -90,9 +92,9 @@ impl Tracer {
         let result = ptrace::registers(tid).map_or(-1, |registers| registers.rax as i64);
         let next = match handover.step {
             Step::Open { .. } if result >= 0 => Some(Step::Place { spare: result as u64 }),
-            // However it went, the spare number goes.
+            // Close the temporary descriptor even if `dup3` failed.
             Step::Place { spare } => Some(Step::Close { spare }),
-            // What cannot be opened (the number of descriptors is limited) leaves the caller with what it has.
+            // If `pidfd_open` failed (for example with `EMFILE`), the caller keeps the node-local pidfd.
             Step::Open { .. } | Step::Close { .. } => None,
         };
         let registers = handover.registers;

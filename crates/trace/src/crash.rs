@@ -1,7 +1,8 @@
-//! Core dumps: `core_pattern` is home's, and so is the program that it may name. So a guest that is about to die of a signal that dumps
-//! core goes home with the signal pending, and dies there.
+//! Core dumps. `core_pattern` and any helper that it names are home's, so a guest about to die of a
+//! core-dumping signal migrates home with the signal pending and dies there.
 //!
-//! Until then the thread that has the signal does not get back to its program. If the guest has to stay, it dies here.
+//! Until then, the signalled thread does not return to user mode. If the guest cannot migrate, it dies on the
+//! node.
 
 use std::io;
 
@@ -25,20 +26,21 @@ const DUMPING: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGXFSZ)
     | bit(libc::SIGSYS);
 
-/// Where a guest dies that dumps core.
+/// Where a guest with a core-dumping signal dies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Death {
-    /// It has not come to that.
+    /// The guest has no core-dumping signal.
     #[default]
     None,
-    /// At home, if it can go there.
+    /// The guest dies at home, provided that it can migrate.
     Home,
-    /// Here.
+    /// The guest dies on the node.
     Here,
 }
 
 impl Tracer {
-    /// Whether a signal that a thread is about to get is left pending, because its process goes home to die of it.
+    /// If `signal` would dump core, leaves it pending and asks home to take the process back. Returns whether
+    /// it did.
     pub(super) fn dies_at_home(&mut self, tid: i32, pid: u32, signal: i32) -> bool {
         if bit(signal) & DUMPING == 0 || self.has_borrowed(pid) {
             return false;
@@ -64,13 +66,13 @@ impl Tracer {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.dying = true;
         }
-        // It stops once more before it looks for signals.
+        // The thread stops again before it dequeues signals.
         self.disturb(tid);
         resume(tid, Resume::Run(0));
         true
     }
 
-    /// Makes the signal for which a thread has stopped pending again.
+    /// Requeues the signal for which a thread is stopped.
     fn put_back(&self, tid: i32, pid: u32, signal: i32) -> io::Result<()> {
         let leader = self.mount.guests.leader_of(pid);
         let leader = leader.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
@@ -81,7 +83,7 @@ impl Tracer {
         queued.inspect_err(|_| self.handle.siginfos.drop_unsent(pid, value))
     }
 
-    /// A guest does not go home to die.
+    /// Lets a crashing guest die on the node because it will not migrate home.
     pub fn dies_here(&mut self, pid: u32) {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.death = Death::Here;

@@ -1,7 +1,9 @@
-//! Signal descriptors (`signalfd`): what a guest reads shows marks in place of siginfos from home, and the tracer puts the true ones there.
+//! `signalfd` support. Signals from home are queued with a placeholder siginfo, which the tracer replaces
+//! with the real siginfo in the data that a guest reads.
 //!
-//! Reads pass the world's filter unseen. A process that makes its first signal descriptor is therefore given one more filter,
-//! by which its reads stop in the tracer, and those of processes that inherit descriptors from it; nobody else pays for that.
+//! The sandbox's seccomp filter does not intercept reads. When a process creates its first signalfd, it
+//! therefore gets an additional filter that stops its reads in the tracer. Its descendants inherit the
+//! filter; other processes pay nothing.
 
 use std::io;
 
@@ -18,7 +20,7 @@ use crate::sys::ptrace::{self, Registers};
 use crate::sys::seccomp;
 use crate::sys::signals::{INFO_BYTES, info};
 
-/// The calls by which a signal descriptor can be read.
+/// The system calls that can read a signalfd.
 const READS: [i64; 5] = [
     libc::SYS_read,
     libc::SYS_readv,
@@ -27,13 +29,13 @@ const READS: [i64; 5] = [
     libc::SYS_preadv2,
 ];
 
-/// The stack's red zone of the x86-64 ABI.
+/// Size of the stack red zone in the x86-64 ABI.
 pub(super) const RED_ZONE_BYTES: u64 = 128;
 
-/// Most signals that are put right in the result of one read; the kernel never has more pending for an ordinary user.
+/// Maximum number of siginfos fixed up per signalfd read. An unprivileged user never has more pending.
 const SIGNALS_MAX: usize = 1 << 16;
 
-/// Most pieces of a `readv`.
+/// Maximum number of iovecs in a `readv`.
 const PIECES_MAX: usize = 1024;
 
 /// Offsets in `struct signalfd_siginfo`.
@@ -44,19 +46,19 @@ mod shown {
     pub const VALUE: usize = 48;
 }
 
-/// A read of a signal descriptor.
+/// A signalfd read in progress.
 #[derive(Debug)]
 pub(super) struct Read {
     registers: Registers,
 }
 
-/// True for calls that may be reads of a signal descriptor.
+/// Returns whether system call `number` can read a signalfd.
 pub(super) fn is_read(number: u64) -> bool {
     READS.contains(&(number as i64))
 }
 
 impl Tracer {
-    /// A thread is about to make a signal descriptor.
+    /// Handles the seccomp stop of `signalfd`, first installing the read filter if the process lacks it.
     pub(super) fn signal_descriptor(&mut self, tid: i32, registers: Registers) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -118,7 +120,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// The filter has been installed, as far as the process has let it: now for the call that was to be made.
+    /// Rewinds a thread so that it repeats the system call saved in `registers`.
     pub(super) fn make_again(&self, tid: i32, mut registers: Registers) {
         registers.rax = registers.orig_rax;
         registers.rip -= 2;
@@ -128,7 +130,7 @@ impl Tracer {
         }
     }
 
-    /// A thread of such a process is about to read something.
+    /// Handles the seccomp stop of a read. If it reads a signalfd, arranges a stop at syscall exit.
     pub(super) fn read_call(&mut self, tid: i32, registers: Registers) {
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", registers.rdi as u32));
         let of_signals = link.is_ok_and(|link| link.as_os_str() == "anon_inode:[signalfd]");
@@ -141,7 +143,7 @@ impl Tracer {
         }
     }
 
-    /// The read has ended.
+    /// Replaces placeholder siginfos in the data returned by a signalfd read.
     pub(super) fn read_ended(&self, tid: i32, pid: u32, read: &Read) {
         let result = ptrace::registers(tid).and_then(|registers| {
             let count = usize::try_from(registers.rax as i64).unwrap_or(0) / INFO_BYTES;
@@ -173,10 +175,11 @@ impl Tracer {
     }
 }
 
-/// Registers with the arguments by which a thread makes these calls stop. The filter goes below its stack.
+/// Returns registers with the `seccomp` arguments for a filter that traces `calls`. The filter is written
+/// below the thread's stack.
 pub(super) fn filter_call(tid: i32, registers: &Registers, calls: &[u32]) -> io::Result<Registers> {
     let program = filter::tracing(calls);
-    // `struct sock_fprog`, and the instructions behind it.
+    // `struct sock_fprog`, followed by the instructions.
     let mut bytes = vec![0; 16];
     bytes.extend(filter::bytes(&program));
     let place = registers.rsp.wrapping_sub(RED_ZONE_BYTES + bytes.len() as u64) & !15;
@@ -185,14 +188,14 @@ pub(super) fn filter_call(tid: i32, registers: &Registers, calls: &[u32]) -> io:
     memory::write(tid, place, &bytes)?;
     let mut registers = *registers;
     registers.rdi = seccomp::SET_MODE_FILTER;
-    // Some thread may have a filter of its own: then there are more of them, and this thread at least has it.
+    // Synchronize the filter to all threads. This can fail if another thread has a filter of its own.
     registers.rsi = seccomp::FLAG_ALL_THREADS;
     registers.rdx = place;
     registers.r9 = u64::from(TRACERS_FILTER);
     Ok(registers)
 }
 
-/// Where the first `total` bytes of a read went.
+/// Returns the guest buffers that received the first `total` bytes of a read.
 fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u64, usize)>> {
     let number = registers.orig_rax as i64;
     if number == libc::SYS_read || number == libc::SYS_pread64 {
@@ -215,13 +218,13 @@ fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u
         left -= length;
     }
     if left > 0 {
-        // Another thread has changed it meanwhile.
+        // Another thread has modified the iovec array.
         return Err(io::ErrorKind::InvalidData.into());
     }
     Ok(pieces)
 }
 
-/// Puts true information in the place of marks. True if there were any.
+/// Replaces placeholders in signalfd data with the real siginfos. Returns true if there were any.
 fn put_right(siginfos: &SignalInfos, pid: u32, bytes: &mut [u8]) -> bool {
     let mut changed = false;
     for entry in bytes.as_chunks_mut::<INFO_BYTES>().0 {

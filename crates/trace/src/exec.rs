@@ -1,7 +1,7 @@
-//! A guest has executed a program.
+//! Handles a guest's successful `execve`.
 //!
-//! `execve` is the node kernel's own. The tracer reports name and arguments to home (`exec`), and the deputy takes them on, so that `ps` at
-//! home shows the program.
+//! The node's kernel executes `execve` itself. The tracer reports the name and arguments to home (`exec`),
+//! and the deputy adopts them, so that `ps` at home shows the program.
 
 use std::ffi::CString;
 
@@ -13,8 +13,8 @@ use crate::sys::ptrace;
 use afield_guests::status::{arguments_of, digest, name_of};
 
 impl Tracer {
-    /// The stop of a successful `execve`. All other threads of the process are gone, and the caller is the leader
-    /// now, whatever it was.
+    /// Handles the stop after a successful `execve`. All other threads are gone, and the caller has become
+    /// the thread group leader.
     pub(super) fn executed(&mut self, tid: i32) {
         let former = ptrace::event_message(tid).map_or(tid, |former| former as i32);
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else {
@@ -44,7 +44,7 @@ impl Tracer {
             }
         }
         if former != tid {
-            // The leader's own state went with it.
+            // The former leader is gone; discard its state.
             let call = {
                 let mut register = self.mount.guests.lock();
                 register.thread_mut(tid).and_then(|thread| thread.call.take())
@@ -80,7 +80,8 @@ impl Tracer {
         process.executed = true;
         let program = CString::new(format!("/proc/{tid}/exe")).unwrap_or_default();
         let program = fuse_node(&program).map_or(0, |(_, node)| node);
-        // Home hears of the start before anything that others say of a guest which has executed its program.
+        // Report the start to home before other threads can see the guest as started and send messages about
+        // it.
         if first {
             self.handle.started(pid, Ok(()));
         }

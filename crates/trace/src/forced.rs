@@ -1,4 +1,4 @@
-//! Threads that the tracer has make calls, and that the notify door finds waiting in them.
+//! Tracks threads with injected calls until the syscall supervisor has received their notifications.
 
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -7,7 +7,7 @@ use afield_guests::sys::seccomp::Listener;
 
 use super::{Handle, Task};
 
-/// Threads of which not all wait yet.
+/// A group of threads with injected calls, some of which have not blocked yet.
 #[derive(Debug)]
 pub(super) struct Forced {
     missing: HashSet<i32>,
@@ -15,17 +15,18 @@ pub(super) struct Forced {
     then: Task<OnForced>,
 }
 
-/// A thread that waits to be given descriptors.
+/// A thread blocked on a seccomp notification so that descriptors can be installed in its process.
 #[derive(Debug)]
 pub struct Waiting {
-    /// The thread.
+    /// The blocked thread.
     pub tid: i32,
-    /// Where its call was notified, and as what.
+    /// The call's seccomp listener and notification id.
     pub listener: Arc<Listener>,
     pub notification: u64,
 }
 
-/// What is done when all wait that can, by the memory thread.
+/// Callback that runs on the memory thread once every thread with an injected call has blocked, finished or
+/// failed.
 pub type OnForced = Box<dyn FnOnce(Vec<Waiting>) + Send>;
 
 impl Handle {
@@ -33,20 +34,20 @@ impl Handle {
         self.forced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// These threads are going to wait.
+    /// Registers the threads that are about to make injected calls, and the callback to run afterwards.
     pub fn expect(&self, tids: &[i32], then: OnForced) {
         let forced = Forced {
             missing: tids.iter().copied().collect(),
             there: Vec::new(),
             then: Task(then),
         };
-        // What was to be done then may end somebody's turn, which comes back here.
+        // Drop the old callback outside the lock: that can end a promotion, which takes the lock again.
         let former = self.forced().replace(forced);
         drop(former);
         self.go_on();
     }
 
-    /// A thread waits. False: nobody expects it.
+    /// Records that a thread has blocked in its injected call. Returns false if the thread was not expected.
     pub fn arrived(&self, waiting: Waiting) -> bool {
         {
             let mut forced = self.forced();
@@ -62,7 +63,7 @@ impl Handle {
         true
     }
 
-    /// A thread will not wait, or has done what it was to do.
+    /// Stops expecting a thread, because its injected calls have finished or failed.
     pub(super) fn lost(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);
@@ -70,7 +71,7 @@ impl Handle {
         self.go_on();
     }
 
-    /// Nobody is expected any more.
+    /// Stops expecting injected calls and drops the pending callback.
     pub fn expect_nobody(&self) {
         let former = self.forced().take();
         drop(former);

@@ -1,16 +1,18 @@
 //! `fork`, `vfork`, `clone` and `clone3`.
 //!
-//! The tracer sees the call at its seccomp stop and asks home (`fork`): the parent's deputy forks first, and the child deputy's channel to the
-//! agent travels with the answer. The tracer then rewrites the call to `clone3{set_tid, CLONE_PARENT, exit_signal 0}`. The child gets the pid
-//! of its deputy, and init as its parent on the node: who is whose child is home's business.
+//! At the call's seccomp stop, the tracer sends a `fork` request to home. The parent's deputy forks first,
+//! and its reply carries the child deputy's channel to the agent. The tracer then rewrites the call to
+//! `clone3{set_tid, CLONE_PARENT, exit_signal 0}`. The child gets its deputy's pid, and its parent on the
+//! node is init, because the real process tree is at home.
 //!
-//! If a thread of the world already has that pid, the child deputy is ended unseen (`unfork`) and home makes another. A job's first process
-//! cannot get another pid. Therefore the world's `ns_last_pid` starts high and its `pid_max` is as high as possible (Linux 6.14), so that
-//! threads get numbers that processes at home rarely have.
+//! If a thread in the sandbox already has that pid, the child deputy is silently discarded (`unfork`) and
+//! home forks again. A job's first process cannot change its pid. The sandbox therefore starts with a high
+//! `ns_last_pid` and the highest possible `pid_max` (Linux 6.14), so that thread ids rarely collide with pids
+//! at home.
 //!
-//! The kernel makes no child while its caller has a signal to take; it restarts the call. Home already has a child by then, so the caller has
-//! all signals blocked from the rewritten call until the child exists, and the child gets the mask that it would have. Without that, a shell
-//! whose children end while it makes others would have dozens of deputies made in vain.
+//! The kernel restarts a fork if the caller has a deliverable signal, but by then home has already forked. So
+//! all signals are blocked from the rewritten call until the child exists, and the child gets the original
+//! mask. Otherwise, a shell whose children exit while it forks would waste dozens of deputies.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,39 +29,39 @@ use afield_guests::quota::{Seat, too_many};
 use afield_guests::read_inner;
 use afield_mount::facts::Inheritance;
 
-/// A fork between the guest's call and its end.
+/// State of a guest's fork in progress.
 #[derive(Debug)]
 pub(super) struct Fork {
-    /// Registers at the call.
+    /// Registers at syscall entry.
     registers: Registers,
-    /// The call, in `clone3`'s terms.
+    /// The call's arguments, converted to `clone3` form.
     arguments: CloneArguments,
-    /// When home was asked.
+    /// The time at which the fork was requested from home.
     begun: Instant,
-    /// The child's pid, once home has said it.
+    /// The child's pid, once home has assigned it.
     child: Option<u32>,
-    /// The guest's kernel has made the child.
+    /// Whether the node's kernel has created the child.
     made: bool,
-    /// The child has memory of its own.
+    /// Whether the child has called `execve` and no longer shares the parent's memory.
     apart: bool,
-    /// The child's place among those that this home may have.
+    /// The child's slot in this home's guest quota.
     seat: Seat,
-    /// The signals that the caller blocks, while it blocks all.
+    /// The caller's original signal mask, saved while all signals are blocked.
     blocked: Option<u64>,
-    /// What home has said of the caller that holds for the child.
+    /// The caller's cached query results that the child inherits.
     facts: Inheritance,
 }
 
-/// A fork that home has been asked for.
+/// A fork request that awaits home's reply.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asked {
-    /// Home pid of the process that forks.
+    /// Home pid of the forking process.
     parent: u32,
-    /// The calling thread; `None` if it has ended since.
+    /// The calling thread; `None` if it has since exited.
     thread: Option<i32>,
 }
 
-/// What the child of a rewritten call has natively, to be put right at its first stop.
+/// The registers and signal mask to restore in the child of a rewritten fork, at its first stop.
 #[derive(Debug)]
 pub(super) struct First {
     registers: Registers,
@@ -67,27 +69,27 @@ pub(super) struct First {
 }
 
 impl Fork {
-    /// Its caller waits in the kernel for this child, which has its memory (`CLONE_VFORK`).
+    /// Returns whether the caller is suspended by `CLONE_VFORK` while `child` uses its memory.
     pub(super) fn waits_for(&self, child: u32) -> bool {
         let waits = self.arguments.flags & libc::CLONE_VFORK as u64 != 0 && self.made && !self.apart;
         waits && self.child == Some(child)
     }
 
-    /// The child has executed a program.
+    /// Records that the child has called `execve`.
     pub(super) fn part(&mut self) {
         self.apart = true;
     }
 
-    /// The caller gets a descriptor of the child.
+    /// Returns whether the caller requested a pidfd for the child.
     fn gives_descriptor(&self) -> bool {
         self.arguments.flags & libc::CLONE_PIDFD as u64 != 0
     }
 }
 
-/// How often a call is made again because of signals. Whoever gets them all the time would never have a child.
+/// Maximum number of times that a fork is restarted for signals, so that constant signals cannot starve it.
 const AGAIN_MAX: u32 = 8;
 
-/// What `clone` and `clone3` may ask for without leaving the world.
+/// The namespace-creating `clone` flags, which guests may not use.
 const NAMESPACES: u64 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWUTS
@@ -101,8 +103,8 @@ const CLONE_CLEAR_SIGHAND: u64 = 1 << 32;
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
 impl Tracer {
-    /// A call that the filter sends here: a thread is about to make a process (or, by `clone3`, perhaps a thread), or to see
-    /// a signal otherwise than by a handler.
+    /// Dispatches a seccomp stop: a fork or clone, a call that receives signals synchronously, or another
+    /// traced call.
     pub(super) fn process_call(&mut self, tid: i32) {
         let registers = match ptrace::registers(tid) {
             Ok(registers) => registers,
@@ -183,14 +185,14 @@ impl Tracer {
             self.mount
                 .home
                 .fork_then(pid, exit_signal, sibling, is_alone, move |result| {
-                    // Without an answer the session is about to end.
+                    // No reply means that the session is ending.
                     let result = result.unwrap_or(Err(libc::EAGAIN));
                     handle.give(Order::Forked { id, result });
                 }),
         );
     }
 
-    /// Home has forked the deputy, or could not.
+    /// Handles home's reply to a fork request.
     pub(super) fn forked(&mut self, id: u64, result: Result<u32, i32>) {
         let Some(asked) = self.forks.remove(&id) else {
             return;
@@ -202,13 +204,13 @@ impl Tracer {
         }
     }
 
-    /// Has home end a deputy whose guest is not made.
+    /// Asks home to discard a deputy whose guest will not be created.
     pub(super) fn unfork(&mut self, parent: u32, child: u32) {
         self.settling.remove(&child);
         self.tell(self.mount.home.unfork(parent, child));
     }
 
-    /// There is a deputy for the child that a thread is about to make, or cannot be one.
+    /// Continues a thread's fork with the child deputy's pid, or fails it with home's errno.
     fn has_deputy(&mut self, tid: i32, result: Result<u32, i32>) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -260,14 +262,15 @@ impl Tracer {
             self.unfork(parent, child);
             return self.finish_call(tid, registers, -i64::from(errno(&error)));
         }
-        // The kernel makes no child while there is a signal to be delivered, but has the call made again after that; and home has made one.
+        // Block all signals: a pending signal would make the kernel restart the fork, although home has
+        // already forked.
         fork.blocked = ptrace::blocked(tid)
             .ok()
             .filter(|_| ptrace::set_blocked(tid, u64::MAX).is_ok());
         self.go_on(tid, Resume::ToCallEnd);
     }
 
-    /// A thread has made a thread or a process, which is traced already.
+    /// Handles the ptrace event for a new thread or process, which is already traced.
     pub(super) fn made_child(&mut self, tid: i32) {
         let child = match ptrace::event_message(tid) {
             Ok(child) => child as i32,
@@ -345,17 +348,19 @@ impl Tracer {
         }
         match self.early.remove(&child) {
             Some(Early::Stopped) => self.plain_stop(child),
-            // Init may not have waited for it yet.
+            // Init may not have reaped the child yet.
             Some(Early::Ended(waited)) if matches!(process::state(child), None | Some(b'Z' | b'X')) => {
                 self.ended(waited);
             }
-            // A thread that had this id before has left that: its maker was killed before it could tell of it.
+            // The record is from an earlier thread with this id, whose creator was killed before reporting
+            // it.
             Some(Early::Ended(_)) | None => {}
         }
         self.go_on(tid, how);
     }
 
-    /// The rewritten call has ended: give the caller its registers back, and handle what went wrong.
+    /// Dispatches a syscall stop. After a rewritten fork, restores the caller's registers and handles
+    /// failure.
     pub(super) fn call_ended(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -420,7 +425,7 @@ impl Tracer {
         self.go_on(tid, Resume::Run(0));
     }
 
-    /// Gives the child of a rewritten call what it would have natively.
+    /// Restores the registers and signal mask that the child of a rewritten fork would have natively.
     pub(super) fn put_right_child(&mut self, tid: i32, first: &First) {
         let result = ptrace::registers(tid).and_then(|mut registers| {
             registers.rdi = first.registers.rdi;
@@ -436,7 +441,7 @@ impl Tracer {
         }
     }
 
-    /// The caller died in the middle of its fork.
+    /// Cleans up a fork whose calling thread died before it completed.
     pub(super) fn abandon_fork(&mut self, parent: u32, tid: i32, fork: Fork) {
         match fork.child {
             Some(pid) if !fork.made => {
@@ -449,7 +454,7 @@ impl Tracer {
                 }
             }
             Some(_) => {}
-            // Another thread may have the same id when home answers.
+            // The thread id may be reused before home replies.
             None => {
                 let mut forks = self.forks.values_mut();
                 if let Some(asked) = forks.find(|asked| asked.thread == Some(tid)) {
@@ -459,7 +464,7 @@ impl Tracer {
         }
     }
 
-    /// Ends a new process whose maker was killed before it could be told of, and whose deputy has been taken back.
+    /// Kills a new process if its creator died before reporting it and its deputy has been discarded.
     pub(super) fn end_if_doomed(&mut self, tid: i32) {
         if self.doomed.is_empty() {
             return;
@@ -478,7 +483,7 @@ impl Tracer {
         }
     }
 
-    /// Ends a call at its seccomp stop without executing it.
+    /// Skips a call at its seccomp stop and makes it return `result`.
     fn finish_call(&mut self, tid: i32, mut registers: Registers, result: i64) {
         registers.orig_rax = u64::MAX;
         registers.rax = result as u64;
@@ -490,7 +495,7 @@ impl Tracer {
     }
 }
 
-/// The caller of a fork gets its signals again. What it blocks by itself is returned, if it blocked all.
+/// Restores the signal mask of a forking thread. Returns that mask if it had been replaced.
 fn unblock(tid: i32, fork: &mut Fork) -> Option<u64> {
     let blocked = fork.blocked.take()?;
     if let Err(error) = ptrace::set_blocked(tid, blocked) {
@@ -499,7 +504,7 @@ fn unblock(tid: i32, fork: &mut Fork) -> Option<u64> {
     Some(blocked)
 }
 
-/// The call's arguments in `clone3`'s terms.
+/// Converts the arguments of any fork-family call to `clone3` form.
 fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> {
     let plain = |flags: i32| CloneArguments {
         flags: flags as u64,
@@ -511,14 +516,14 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
         libc::SYS_vfork => Ok(plain(libc::CLONE_VFORK | libc::CLONE_VM)),
         libc::SYS_clone => {
             let flags = registers.rdi & 0xffff_ffff;
-            // The old call has a stack's top only; clone3 wants to know where it ends, and checks nothing more than
-            // that this is an address.
+            // `clone` passes only the top of the stack. `clone3` needs a base and size, but checks only that
+            // they form a valid address range.
             let stack_size = if registers.rsi == 0 {
                 0
             } else {
                 registers.rsi.min(4096)
             };
-            // One argument served two flags.
+            // `clone` uses one argument for both `CLONE_PARENT_SETTID` and `CLONE_PIDFD`.
             let parent_tid = registers.rdx;
             let pidfd = if flags & libc::CLONE_PIDFD as u64 != 0 {
                 parent_tid
@@ -561,7 +566,8 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
     }
 }
 
-/// What the kernel refuses in a `clone3` before it makes anything: home would fork first, and the rewritten call has no signal any more.
+/// Validates `clone3` arguments as the kernel does. The kernel's own check would come after home has forked,
+/// and would not see the original exit signal.
 fn is_sound(arguments: &CloneArguments) -> bool {
     let flag = |flag: i32| arguments.flags & flag as u64 != 0;
     let flags = u64::from(u32::MAX) & !(libc::CLONE_DETACHED as u64 | 0xff);
@@ -573,16 +579,17 @@ fn is_sound(arguments: &CloneArguments) -> bool {
         && (arguments.set_tid == 0) == (arguments.set_tid_size == 0)
 }
 
-/// The highest signal.
+/// The highest signal number.
 const SIGNALS: u64 = 64;
 
-/// Turns the stopped call into `clone3` with the wished pid. Its arguments go below the caller's stack.
+/// Rewrites the stopped call into a `clone3` that requests pid `child`. The arguments are placed below the
+/// caller's stack.
 fn rewrite(tid: i32, fork: &Fork, child: u32) -> std::io::Result<()> {
     let below = RED_ZONE_BYTES + CLONE_ARGUMENTS_BYTES as u64 + 16;
     let place = fork.registers.rsp.wrapping_sub(below) & !15;
     let pid_place = place.wrapping_add(CLONE_ARGUMENTS_BYTES as u64);
     let arguments = CloneArguments {
-        // Who is whose child is home's business: on the node, all are init's.
+        // The real process tree is at home; on the node, every guest is a child of init.
         flags: (fork.arguments.flags | libc::CLONE_PARENT as u64)
             & !(libc::CLONE_PTRACE as u64)
             & !(libc::CLONE_UNTRACED as u64)

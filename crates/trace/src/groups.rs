@@ -1,15 +1,17 @@
-//! Signals to groups of processes, and children that are made meanwhile.
+//! Process-group signals that race with a fork.
 //!
-//! A signal to a group reaches all its members, also one that is just being made: what has come before a fork the kernel delivers first,
-//! and makes the call again; what comes during it the child gets as well. Here a fork goes home and back, and what reaches the caller's
-//! process there in between has come before home's fork, of which home's kernel does not know that it had begun. So the same is done here.
+//! Natively, a group signal also reaches a member that is being created. If it arrives before the fork, the
+//! kernel delivers it and restarts the call; if it arrives during the fork, the child gets it too. A guest's
+//! fork includes a round trip, and home's kernel does not know that the fork has begun until the deputy
+//! forks. The tracer therefore emulates this behaviour for signals that reach the deputy in between.
 //!
-//! A siginfo does not tell whether the signal was for a group. It was if the terminal has sent it; if a guest has sent it by way of home,
-//! which it does for groups only; and, as it seems, if another guest has got the same from the same sender.
+//! A siginfo does not say whether the signal targeted a group. It is assumed to if the terminal sent it, if a
+//! guest sent it through home (which guests do only for groups), or if another guest got the same signal from
+//! the same sender.
 //!
-//! The deputy therefore reports the signals it has received before it answers the fork. If one is deliverable to the caller and may have been
-//! for its group, the child is ended unseen and the call is made again after the signal. If the caller has it blocked, the child gets it as
-//! well.
+//! The deputy reports the signals that it has received before it answers the fork. If a possible group signal
+//! is deliverable to the caller, the child deputy is silently discarded and the call restarts after the
+//! signal. If the caller blocks the signal, the child gets it as well.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,33 +19,33 @@ use std::time::{Duration, Instant};
 use super::Tracer;
 use crate::sys::signals::{self, INFO_BYTES, State, bit, info};
 
-/// Signals that are remembered.
+/// Maximum number of recent signals remembered.
 const LATELY_MAX: usize = 256;
 
-/// Within this time the members of a group get a signal.
+/// Window within which identical signals to different guests count as one group signal.
 const TOGETHER: Duration = Duration::from_millis(100);
 
-/// What the terminal sends.
+/// The set of signals that a terminal generates.
 const OF_TERMINALS: u64 =
     signals::STOPS | bit(libc::SIGINT) | bit(libc::SIGQUIT) | bit(libc::SIGHUP) | bit(libc::SIGCONT);
 
-/// A signal that may have been for a group.
+/// A signal that may have been sent to a process group.
 #[derive(Debug)]
 struct Sent {
     signal: i32,
-    /// 0: the terminal.
+    /// The sender's pid, or 0 for the terminal.
     sender: u32,
     receiver: u32,
     info: [u8; INFO_BYTES],
     when: Instant,
 }
 
-/// Those of late.
+/// Recent signals that may have been sent to a process group.
 #[derive(Debug, Default)]
 pub(super) struct Lately(VecDeque<Sent>);
 
 impl Lately {
-    /// A process has got a signal.
+    /// Records a signal received by a process, if it could be a group signal.
     pub(super) fn note(&mut self, receiver: u32, siginfo: &[u8; INFO_BYTES], when: Instant) {
         let word = |at: usize| {
             siginfo[at..]
@@ -68,13 +70,14 @@ impl Lately {
         });
     }
 
-    /// The signals that a process may have got as one of a group.
+    /// Returns the set of recent signals to `receiver` that may have been group signals.
     fn to(&self, receiver: u32) -> u64 {
         let to = self.0.iter().filter(|sent| sent.receiver == receiver);
         to.fold(0, |set, sent| set | bit(sent.signal))
     }
 
-    /// What it has got since as one of a group, as it seems. `is_guest` tells whether a sender is one.
+    /// Returns the probable group signals that `receiver` got at or after `since`. `is_guest` tests whether a
+    /// sender is a guest.
     fn to_group_since(
         &self,
         receiver: u32,
@@ -98,13 +101,14 @@ impl Lately {
 }
 
 impl Tracer {
-    /// Whether a signal waits to be delivered to a thread that its process may have got as one of a group.
+    /// Returns whether a thread has a deliverable pending signal that may have been sent to its process
+    /// group.
     pub(super) fn has_group_signal(&self, pid: u32, tid: i32) -> bool {
         let set = self.lately.to(pid);
         set != 0 && State::of(tid).is_ok_and(|state| state.interrupting(state.pending & set) != 0)
     }
 
-    /// The signals that a child gets because they came to its parent's group while it was made.
+    /// Returns the signals that a new child must get because they reached its parent's group during the fork.
     pub(super) fn signals_for_child(&self, parent: u32, since: Instant) -> Vec<[u8; INFO_BYTES]> {
         let guests = &self.mount.guests;
         self.lately
@@ -133,13 +137,13 @@ mod tests {
             let infos = lately.to_group_since(10, since, |sender| sender == 5);
             infos.iter().map(|info| i32::from(info[0])).collect::<Vec<_>>()
         };
-        // By a guest, by the terminal; by somebody else to one process, and to two.
+        // Sent by a guest, by the terminal, and by other senders to one and to two processes.
         lately.note(10, &siginfo(libc::SIGTERM, libc::SI_USER, 5), after(1));
         lately.note(10, &siginfo(libc::SIGINT, libc::SI_KERNEL, 0), after(2));
         lately.note(10, &siginfo(libc::SIGUSR1, libc::SI_USER, 6), after(3));
         lately.note(10, &siginfo(libc::SIGUSR2, libc::SI_USER, 7), after(4));
         lately.note(11, &siginfo(libc::SIGUSR2, libc::SI_USER, 7), after(5));
-        // Timers and queued signals are for one process.
+        // Timer signals and queued signals target a single process.
         lately.note(10, &siginfo(libc::SIGALRM, libc::SI_KERNEL, 0), after(6));
         lately.note(10, &siginfo(libc::SIGUSR1, libc::SI_QUEUE, 5), after(6));
         assert_eq!(
@@ -147,7 +151,7 @@ mod tests {
             [libc::SIGTERM, libc::SIGINT, libc::SIGUSR2]
         );
         assert_eq!(signals(&lately, after(2)), [libc::SIGINT, libc::SIGUSR2]);
-        // Long after, it is another one.
+        // The same signal much later counts as a separate signal.
         lately.note(10, &siginfo(libc::SIGHUP, libc::SI_USER, 7), after(10));
         lately.note(11, &siginfo(libc::SIGHUP, libc::SI_USER, 7), after(300));
         assert!(signals(&lately, after(7)).is_empty());

@@ -1,4 +1,4 @@
-//! The tracer, as the session's other threads know it.
+//! The interface through which the session's other threads use the tracer.
 
 use std::collections::HashMap;
 use std::sync::mpsc::channel;
@@ -15,27 +15,27 @@ use super::siginfo::SignalInfos;
 use super::spares::Spares;
 use super::starts::Starting;
 
-/// Longest wait for the tracer, which may be at something else.
+/// Timeout for a synchronous request to the tracer, which may be busy.
 const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// What the tracer shares with those who give it orders.
+/// State shared between the tracer and the threads that send it commands.
 #[derive(Debug)]
 pub struct Handle {
-    /// The link, the register of guests, and the file door.
+    /// The link, the guest registry and the FUSE server.
     pub(super) mount: Arc<Shared>,
     pub(super) orders: Orders,
-    /// What signals from home really say.
+    /// The real siginfos of pending signals from home.
     pub(super) siginfos: SignalInfos,
-    /// Deputies that home has ready.
+    /// Deputies that home has forked in advance.
     pub(super) spares: Spares,
-    /// Threads that are to wait in a call.
+    /// Threads that are expected to block in an injected call.
     pub(super) forced: Mutex<Option<Forced>>,
-    /// Guests that are being started, by pid: who wants to know.
+    /// Recipients of the start result for guests being started, by pid.
     pub(super) starting: Mutex<HashMap<u32, Starting>>,
 }
 
 impl Handle {
-    /// One by which orders come to a tracer through this queue.
+    /// Creates a handle that sends commands to the tracer through `orders`.
     pub fn new(mount: Arc<Shared>, orders: Orders) -> Self {
         Self {
             mount,
@@ -47,22 +47,22 @@ impl Handle {
         }
     }
 
-    /// Gives the tracer an order.
+    /// Queues a command for the tracer.
     pub fn give(&self, order: Order) {
         self.orders.give(order);
     }
 
-    /// Has the tracer's thread do something, and waits for that.
+    /// Runs `work` on the tracer thread and waits for the result.
     ///
     /// # Errors
-    /// It does not answer.
+    /// The tracer did not respond in time.
     pub fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Tracer) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let (sender, done) = channel();
         self.give(Order::Do(Task(Box::new(move |tracer: &mut Tracer| {
-            // Who asked may have given up.
+            // The caller may have timed out.
             let _ = sender.send(work(tracer));
         }))));
         done.recv_timeout(TRACER_TIME_MAX)

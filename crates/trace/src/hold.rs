@@ -1,22 +1,23 @@
-//! Keeping guests from computing: one while its deputy is stopped, all while home cannot be reached.
+//! Pauses guests: a single guest while its deputy is stopped, and all guests while home is unreachable.
 //!
-//! A stop signal with default action never stops a guest natively. The tracer holds the guest and asks the deputy to stop itself (`stop`), so
-//! home's kernel decides (orphaned groups) and the shell sees the right status. When a deputy is stopped from outside, the agent notices and
-//! holds the guest until the deputy runs again.
+//! A stop signal with default action never puts a guest into a real group stop. The tracer holds the guest
+//! and asks the deputy to stop itself (`stop`), so that home's kernel applies the orphaned-group rules and
+//! the shell sees the right status. When a deputy is stopped externally, the agent notices and holds the
+//! guest until the deputy continues.
 //!
-//! While the link has no connection, running threads are stopped. Sleeping threads stay asleep, because some calls end with `EINTR` when their
-//! thread is stopped; they are stopped when they wake up.
+//! While the link is disconnected, running threads are stopped. Sleeping threads are stopped only once they
+//! wake, because a stop makes some calls fail with `EINTR`.
 
 use std::time::Duration;
 
 use super::{Journey, Resume, Tracer};
 use crate::sys::process;
 
-/// How often is looked for threads that have woken up while all guests are frozen.
+/// Polling interval for threads that wake up while all guests are frozen.
 pub(super) const FROZEN_LOOK: Duration = Duration::from_millis(20);
 
 impl Tracer {
-    /// The guest must not compute until it is released.
+    /// Pauses a guest until `release` is called.
     pub(super) fn hold(&mut self, pid: u32) {
         if let Some(process) = self.unborn.get_mut(&pid) {
             process.held = true;
@@ -39,7 +40,7 @@ impl Tracer {
         }
     }
 
-    /// The guest may compute again.
+    /// Resumes a guest paused by `hold`.
     pub(super) fn release(&mut self, pid: u32) {
         if let Some(process) = self.unborn.get_mut(&pid) {
             process.held = false;
@@ -51,26 +52,27 @@ impl Tracer {
         self.resume_parked(Some(pid));
     }
 
-    /// No guest must compute until all are thawed.
+    /// Pauses all guests until `thaw` is called.
     pub(super) fn freeze(&mut self) {
         self.frozen = true;
         self.check_frozen();
     }
 
-    /// Guests may compute again, but for those that are held.
+    /// Resumes all frozen guests, except those held individually.
     pub(super) fn thaw(&mut self) {
         self.frozen = false;
         self.resume_parked(None);
     }
 
-    /// The kernel has been told of changed files.
+    /// Resumes the threads that were kept stopped while the kernel's file caches were invalidated.
     pub(super) fn unhush(&mut self) {
         self.hushed = false;
         self.resume_parked(None);
     }
 
-    /// While all are frozen: stops threads that run. One that sleeps is left alone, because some calls end with `EINTR` when
-    /// they are stopped; it burns nothing, and is stopped when it wakes up. One that goes to sleep at this moment makes its call again.
+    /// Stops running threads while guests are frozen. Sleeping threads use no CPU and are left until they
+    /// wake, because a stop makes some calls fail with `EINTR`. A thread that is just going to sleep has its
+    /// call restarted.
     pub(super) fn check_frozen(&mut self) {
         if !self.frozen {
             return;
@@ -109,7 +111,8 @@ impl Tracer {
             .filter_map(|(tid, thread)| Some((*tid, thread.parked.take()?, thread.calm)))
             .collect();
         for (tid, how, calm) in parked {
-            // Those that are to be still stay where they are, but for who was stopped in the middle of something: nobody could use him there.
+            // Quiesced threads stay stopped, except that a thread stopped mid-operation first runs to a safe
+            // point.
             self.go_on_from(tid, how, calm);
         }
     }

@@ -1,7 +1,8 @@
-//! The tracer: process events, signals, and everything else for which a guest has to be stopped.
+//! The tracer: handles process events, signals, and everything else that requires stopping a guest.
 //!
-//! One thread traces all guests of a session. It takes stops from the kernel and [`Order`]s from the other threads;
-//! it never waits for home: what has to be asked there leaves the guest stopped until the answer comes as an order.
+//! One thread traces all guests of a session. It receives ptrace stops from the kernel and [`Order`]s from
+//! other threads. It never blocks on home: a guest that needs a reply stays stopped until the reply arrives
+//! as an order.
 
 mod attached;
 mod clone_pidfd;
@@ -67,48 +68,48 @@ use afield_guests::quota::{Quota, Seat};
 use afield_guests::sys;
 use afield_mount::session::Shared;
 
-/// What the tracer knows of a thread.
+/// The tracer's per-thread state.
 #[derive(Debug)]
 struct Thread {
-    /// Home pid of its process.
+    /// Home pid of the thread's process.
     pid: u32,
-    /// A fork that is under way.
+    /// The thread's fork in progress, if any.
     fork: Option<fork::Fork>,
-    /// How often it was made again because of signals.
+    /// Number of times that the current fork was restarted for signals.
     forks_again: u32,
-    /// What to put right at its first stop, for the child of a rewritten fork.
+    /// State to restore at the first stop, if this is the child of a rewritten fork.
     first: Option<fork::First>,
-    /// Its file operation was answered with `EINTR` where the call is to be restarted.
+    /// A FUSE request was answered with `EINTR`, which must be turned into a syscall restart.
     restart: bool,
-    /// What to put right in the result of the call it is in.
+    /// Fix-up to apply to the result of the current system call.
     correction: Option<Correction>,
-    /// It is in a call whose end has to be looked at.
+    /// The operation in progress that needs a syscall-exit stop.
     within: Option<Within>,
-    /// At its next stop it is to be given a filter for these calls.
+    /// System calls for which a tracing filter is to be installed at the next stop.
     installs: Option<&'static [u32]>,
-    /// At its next stop it is to take descriptors out of sockets.
+    /// Received `O_PATH` descriptors to extract from their carrier sockets at the next stop.
     takes: Option<Received>,
-    /// It is stopped because its process is held; this is how it goes on.
+    /// Set while the tracer keeps the thread stopped; says how to resume it.
     parked: Option<Resume>,
-    /// It was stopped on its way back to its program, and not in the middle of anything.
+    /// The thread is stopped at a safe point: about to return to user mode, with no operation in progress.
     calm: bool,
-    /// It is being stopped for no reason of its own.
+    /// The tracer has requested a stop that the guest must not notice.
     disturbed: bool,
-    /// What is left of the write from which it was taken.
+    /// The remainder of a write that a stop cut short.
     rest: Option<Box<partial_writes::Rest>>,
-    /// What it opens once more.
+    /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<opening::Opening>>,
-    /// It stops when it is about to end, or will from its next stop on.
+    /// Whether an exit stop is wanted, and whether it still has to be enabled at the next stop.
     tells_of_end: bool,
     is_to_tell: bool,
-    /// It has stopped there.
+    /// The thread has reached its exit stop.
     ending: bool,
-    /// Another guest has attached to it.
+    /// Set if another guest has attached to the thread with `ptrace`.
     attached: Option<attached::Attached>,
-    /// A signal is pending for it of which its process dies at home.
+    /// The thread has a pending core-dumping signal, and its process is migrating home to die.
     dying: bool,
     cpu_request: cpu::CpuRequest,
-    /// The call that it is in takes a capability from it.
+    /// The current system call drops `CAP_IPC_OWNER` if it succeeds.
     gives_up_ownership: bool,
 }
 
@@ -140,126 +141,127 @@ impl Thread {
     }
 }
 
-/// A call that stops at its end.
+/// An operation for which the tracer awaits a thread's syscall-exit stop.
 #[derive(Debug)]
 enum Within {
-    /// It waits for a signal (`rt_sigtimedwait`), whose siginfo goes here.
+    /// `rt_sigtimedwait`, with the address of its siginfo buffer.
     SignalWait(u64),
-    /// It reads a signal descriptor.
+    /// A read from a signalfd.
     Read(descriptors::Read),
-    /// It installs a filter, before the call that it was about to make.
+    /// An injected filter installation, with the registers of the original call to run afterwards.
     Installing(Registers),
-    /// It gets home's descriptor of the child it has made.
+    /// Injected calls that replace a new child's pidfd with home's.
     HandingOver(Box<clone_pidfd::Handover>),
-    /// It writes to a home object, to which the node's limit on the size of files does not apply.
+    /// A write to a home object, during which the node's `RLIMIT_FSIZE` is lifted.
     Exempt,
-    /// It installs a filter for its writes.
+    /// An injected filter installation after a completed call, for example to trace writes.
     Limiting(Box<limits::Limiting>),
-    /// It takes descriptors out of sockets.
+    /// Injected calls that extract `O_PATH` descriptors from carrier sockets.
     Taking(Box<received_paths::Taking>),
-    /// It locks a directory; its registers at the call.
+    /// `flock` on a directory, with the call's original registers.
     Locking(Box<Registers>),
-    /// It waits to be given descriptors.
+    /// Calls injected into a quiesced thread, for example to receive descriptors.
     Forced(Box<quiesce::Forced>),
-    /// It writes what is left of a write.
+    /// Injected calls that complete a partial write.
     Rest(Box<partial_writes::Rest>),
-    /// It opens something once more.
+    /// An `open` that is being retried without `O_NOFOLLOW`.
     Opening(Box<opening::Opening>),
 }
 
-/// What the tracer knows of a process.
+/// The tracer's per-process state.
 #[derive(Debug, Default)]
 struct Process {
-    /// It must not run.
+    /// The process is paused for a job-control stop.
     held: bool,
-    /// It has executed its program; before that, its end is not a guest's end.
+    /// The process has executed its program. An earlier exit is not reported as a guest's exit.
     executed: bool,
-    /// Whoever has prepared it has nothing more to tell home of it.
+    /// Setup is finished, so only the tracer can still report the start's outcome to home.
     executing: bool,
-    /// It is to be ended as soon as it is there.
+    /// The process must be killed as soon as it exists.
     killed: bool,
-    /// Signals that came before it had executed its program, or was there at all.
+    /// Signals that arrived before the process existed or had executed its program.
     early_signals: Vec<[u8; 128]>,
-    /// Its reads stop, because it has had a signal descriptor.
+    /// Reads are traced because the process has had a signalfd.
     reads_stop: bool,
-    /// Its writes stop, because there is a limit on the size of its files.
+    /// Writes are traced because the process has an `RLIMIT_FSIZE`.
     writes_stop: bool,
-    /// What else stops, because it may be about something of home's.
+    /// Other calls that are traced because they may involve a home object.
     watches: watches::Watches,
-    /// Its threads that write to home objects.
+    /// Threads currently writing to home objects, exempt from `RLIMIT_FSIZE`.
     exempt: limits::Exempt,
-    /// Its place among those that this home may have.
+    /// The process's slot in this home's guest quota.
     seat: Seat,
-    /// The thread that is its parent, where that is a guest's.
+    /// The parent thread, if it belongs to a guest.
     maker: Option<i32>,
-    /// It is being moved.
+    /// The process's migration state.
     journey: Journey,
-    /// Where it dies, if its memory is dumped then.
+    /// Where the process dies if it dumps core.
     death: Death,
     /// The priorities with which it arrived.
     priorities: OwnPriorities,
 }
 
 impl Process {
-    /// How many filters it has that are not its own.
+    /// Returns the number of seccomp filters that afield has installed in the process.
     fn own_filters(&self) -> usize {
         1 + usize::from(self.reads_stop) + usize::from(self.writes_stop) + self.watches.count()
     }
 }
 
-/// Most signals that are kept for a process that cannot take them yet.
+/// Maximum number of signals buffered for a process that cannot receive them yet.
 const EARLY_SIGNALS_MAX: usize = 4096;
 
-/// How a stopped thread goes on.
+/// How to resume a stopped thread.
 #[derive(Debug, Clone, Copy)]
 enum Resume {
-    /// Until something happens, with a signal (0 for none).
+    /// Run until the next event, delivering this signal (0 for none).
     Run(i32),
-    /// Until its system call ends.
+    /// Run until the next syscall stop (`PTRACE_SYSCALL`).
     ToCallEnd,
 }
 
-/// A new thread that stopped or ended before its maker's event told who it is.
+/// A new thread that stopped or exited before its creator's ptrace event identified it.
 #[derive(Debug, Clone, Copy)]
 enum Early {
     Stopped,
     Ended(Waited),
 }
 
-/// The tracer's state; lives on its thread.
+/// The tracer's state, owned by the tracer thread.
 pub struct Tracer {
-    /// The link, the register of guests, and the file door.
+    /// The link, the guest registry and the FUSE server.
     mount: Arc<Shared>,
     handle: Arc<Handle>,
     session: Arc<dyn Session>,
-    /// How many guests there may be.
+    /// The limit on the number of guests.
     quota: Quota,
     priorities: NodePriorities,
     threads: HashMap<i32, Thread>,
     processes: HashMap<u32, Process>,
     early: HashMap<i32, Early>,
-    /// What came for guests whose deputies are there already, but which the node's kernel has not made yet.
+    /// Pending state of guests whose deputy exists but which the node's kernel has not created yet.
     unborn: HashMap<u32, Process>,
-    /// Children of forks whose caller was killed: the kernel may have made them, and then tells nobody.
+    /// Child pids of forks whose caller was killed. The kernel may have created these children without
+    /// reporting them.
     doomed: HashSet<u32>,
-    /// Forks that home has been asked for, by the number of the question.
+    /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::Asked>,
     forks_asked: u64,
-    /// Children for whose deputies home has not done yet what a fork does, and when they were forked.
+    /// Children whose pre-forked deputy home has not finished setting up, with the time of the fork.
     settling: HashMap<u32, Instant>,
-    /// Signals that may have been for groups.
+    /// Recent signals that may have been sent to a process group.
     lately: groups::Lately,
-    /// No guest may compute.
+    /// All guests are paused because home is unreachable.
     frozen: bool,
-    /// No guest that stops may go on.
+    /// Threads that stop must stay stopped while the kernel's file caches are invalidated.
     hushed: bool,
-    /// Guests that are kept still, and what is done when all are.
+    /// Guests that are quiesced or being quiesced.
     still: HashSet<u32>,
     stilling: Option<quiesce::Stilling>,
 }
 
 impl Tracer {
-    /// A tracer for a session. It must be run by the thread that calls [`Tracer::run`] and no other.
+    /// Creates a session's tracer. Only the thread that calls [`Tracer::run`] may use it.
     pub fn new(
         handle: Arc<Handle>,
         session: Arc<dyn Session>,
@@ -288,7 +290,7 @@ impl Tracer {
         }
     }
 
-    /// Traces until the session ends.
+    /// Runs the tracer's event loop until the session ends.
     pub fn run(mut self) {
         let handle = Arc::clone(&self.handle);
         let orders = &handle.orders;
@@ -344,7 +346,7 @@ impl Tracer {
                 answer,
             } => {
                 let result = self.seize(pid, tid, seat);
-                // The asker may have given up.
+                // The requester may have timed out.
                 let _ = answer.send(result);
             }
             Order::Forked { id, result } => self.forked(id, result),
@@ -450,7 +452,7 @@ impl Tracer {
     }
 
     fn tell_statistics(&mut self, answer: Answer<Statistics>) {
-        // What has been noted since is the sending of the answer before.
+        // The timestamps recorded so far describe the sending of the previous reply.
         let before = Served::sent();
         mark(Stage::Begun);
         let held = self.processes.values().filter(|process| process.held).count();
@@ -479,7 +481,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// A guest is to end at once; nobody at home waits for its status.
+    /// Kills a guest immediately. No process at home waits for its status.
     fn kill(&mut self, pid: u32) {
         if self.session.kill(pid) {
             self.session.abandon_calls_of(pid);
@@ -489,7 +491,7 @@ impl Tracer {
     }
 
     fn interrupt(&self, tid: i32) {
-        // It may be gone, or stopped already: either way it will not go on unseen.
+        // The thread may be gone or already stopped; either way it cannot run unobserved.
         if let Err(error) = ptrace::interrupt(tid) {
             debug!("interrupting {tid}: {error}");
         }
@@ -530,7 +532,7 @@ impl Tracer {
         }
     }
 
-    /// A stop that we asked for, or a new thread's first.
+    /// Handles a stop requested with `PTRACE_INTERRUPT`, or a new thread's first stop.
     fn plain_stop(&mut self, tid: i32) {
         if let Some(first) = self.threads.get_mut(&tid).and_then(|thread| thread.first.take()) {
             self.put_right_child(tid, &first);
@@ -541,7 +543,7 @@ impl Tracer {
             self.end_rest(tid);
         }
         match self.threads.get(&tid).and_then(|thread| thread.within.as_ref()) {
-            // The call that it was to make has not begun.
+            // The injected call has not started yet.
             Some(Within::Forced(_)) => return resume(tid, Resume::ToCallEnd),
             Some(
                 Within::Rest(_)
@@ -561,12 +563,12 @@ impl Tracer {
         self.go_on_from(tid, Resume::Run(0), true);
     }
 
-    /// Lets a stopped thread go on, unless its process is held.
+    /// Resumes a stopped thread, unless it must stay paused.
     fn go_on(&mut self, tid: i32, how: Resume) {
         self.go_on_from(tid, how, false);
     }
 
-    /// The same; `calm` if it is on its way back to its program.
+    /// Like `go_on`; `calm` means that the thread is at a safe point, about to return to user mode.
     fn go_on_from(&mut self, tid: i32, how: Resume, calm: bool) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -579,12 +581,12 @@ impl Tracer {
         }
         if self.stays(tid) {
             match how {
-                // What it has begun goes on to its end.
+                // Let a fork or injected call in progress finish.
                 Resume::ToCallEnd if is_bound => {}
                 Resume::ToCallEnd if awaits_signal => {
                     self.disturb(tid);
                 }
-                // As far as to its program.
+                // Run on until just before the return to user mode.
                 Resume::Run(_) if !calm => {
                     self.disturb(tid);
                 }
@@ -613,7 +615,7 @@ impl Tracer {
             self.session.abandon_call(call);
         }
         if leader != Some(tid) {
-            // Who wants to hear of that has heard when it was about to end.
+            // Children with a parent-death signal were already notified at the exit stop.
             self.maker_is_gone(pid, tid);
             return;
         }
@@ -624,7 +626,7 @@ impl Tracer {
         self.mount.facts.forget(pid);
         match self.processes.remove(&pid) {
             Some(process) if process.journey == Journey::Left => {
-                // Home has no part in what is closed here, but is to find it closed.
+                // The exit is not reported to home, but the files that it closed must be released there.
                 self.settle_files();
                 self.session.forget(pid);
             }
@@ -634,7 +636,7 @@ impl Tracer {
             }
             process => {
                 self.session.forget(pid);
-                // Of one that was made for a guest, that has been told.
+                // For a migration target, the start result has already been reported.
                 if process.is_some_and(|process| process.executing && process.journey != Journey::Making) {
                     self.killed_at_its_start(pid);
                 }
@@ -642,7 +644,7 @@ impl Tracer {
         }
     }
 
-    /// Ends what a thread that is gone was in the middle of.
+    /// Cleans up the operations that an exited thread had in progress.
     fn abandon(&mut self, tid: i32, thread: Thread) {
         match thread.within {
             Some(Within::Exempt) => self.end_exemption(thread.pid, tid),
@@ -654,19 +656,20 @@ impl Tracer {
         }
     }
 
-    /// Somebody has killed a guest before it had executed its program. Not if home knows that it has.
+    /// Reports that a guest was killed before executing its program. Does nothing if its start was already
+    /// reported.
     fn killed_at_its_start(&self, pid: u32) {
         self.handle.started(pid, Err(died()));
     }
 
-    /// Home learns what guests have closed before it learns what the tracer has to say.
+    /// Flushes guests' file closes, so that home sees them before the tracer's next message.
     fn settle_files(&self) {
         if let Err(error) = afield_mount::fs::settle(&self.mount) {
             debug!("the FUSE server: {error}");
         }
     }
 
-    /// Takes note of whether home could be told. If the link is gone the session is about to end.
+    /// Logs a failure to notify home. It needs no handling, since the session ends with the link.
     fn tell(&self, told: Result<(), CallError>) {
         if let Err(error) = told {
             debug!("notifying home: {error}");
@@ -679,7 +682,7 @@ fn resume(tid: i32, how: Resume) {
         Resume::Run(signal) => ptrace::resume(tid, signal),
         Resume::ToCallEnd => ptrace::resume_to_call_end(tid, 0),
     };
-    // A thread that SIGKILL has taken out of its stop is reported as ended next.
+    // A thread that `SIGKILL` woke from its stop is reported as exited next.
     if let Err(error) = result {
         debug!("resuming {tid}: {error}");
     }

@@ -1,9 +1,11 @@
-//! The limit on the size of files (`RLIMIT_FSIZE`), as the node's kernel has it.
+//! Enforcement of `RLIMIT_FSIZE` by the node's kernel.
 //!
-//! It applies to the files of home's tree and to those of the node (memory files, shared memory) as natively. But to the node's kernel
-//! home's sockets, pipes and terminals are files, too, and what a job has inherited has its offset at home, where the deputy has the
-//! limit. So the writes of a process with such a limit stop here, by one more filter, and while one of its threads writes to a home
-//! object the limit is lifted. Its hard limit is home's to hold: the node's stays as it is, so that the soft one can be lifted.
+//! The limit applies normally to files of home's tree and to node-local files (memfds, shared memory). But
+//! the node's kernel also sees home's sockets, pipes and terminals as regular files, and a job's inherited
+//! files have their offset at home, where the deputy enforces the limit. A process with this limit therefore
+//! gets an additional filter that traces its writes, and the limit is lifted while one of its threads writes
+//! to a home object. The hard limit is enforced at home; the node's is left unchanged so that the soft limit
+//! can be raised.
 
 use std::time::{Duration, Instant};
 
@@ -19,21 +21,21 @@ use crate::sys::ptrace::{self, Registers};
 use crate::sys::seccomp::Answer;
 use afield_guests::descriptors::look_up;
 
-/// How long a write may keep others waiting until the kernel has looked at the limit for it.
+/// Maximum time to wait for an exempt write to pass the kernel's file size check.
 const BEGIN_MAX: Duration = Duration::from_millis(20);
 
-/// Threads of a process that write to home objects.
+/// Tracks a process's writes to home objects, during which `RLIMIT_FSIZE` is lifted.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
-    /// Each with how often it had waited for something when its write began.
+    /// The writing threads, each with its voluntary context switch count at the start of the write.
     threads: Vec<(i32, Option<u64>)>,
-    /// The soft limit, which may be lifted meanwhile.
+    /// The real soft limit, saved while it is lifted.
     soft: u64,
     lifted: bool,
 }
 
 impl Exempt {
-    /// A child has the limit that its parent would have.
+    /// Gives a new child the real limit if its parent's is currently lifted.
     pub(super) fn inherit(&self, child: i32) {
         if self.lifted {
             set(child, self.soft);
@@ -41,17 +43,17 @@ impl Exempt {
     }
 }
 
-/// An installation under way: of a thread at the end of a call.
+/// State of a filter installation injected after a thread's system call.
 #[derive(Debug)]
 pub(super) struct Limiting {
-    /// What it goes on with.
+    /// The registers with which the thread resumes.
     registers: Registers,
     blocked: u64,
-    /// The call has begun.
+    /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
 
-/// True for calls that may be writes to home objects.
+/// Returns whether system call `number` can write to a home object.
 pub(super) fn is_write(number: u64) -> bool {
     FILE_WRITES.iter().any(|&call| u64::from(call) == number)
 }
@@ -63,7 +65,7 @@ fn set(tid: i32, soft: u64) {
 }
 
 impl Tracer {
-    /// Puts a new limit in force, and answers the call that has set it.
+    /// Applies a new `RLIMIT_FSIZE` and answers the call that set it.
     pub(super) fn limit_files(&mut self, target: u32, soft: u64, answer: &Answered) {
         let leader = self.mount.guests.leader_of(target);
         if let (Some(process), Some(leader)) = (self.processes.get_mut(&target), leader) {
@@ -71,7 +73,8 @@ impl Tracer {
             if !process.exempt.lifted {
                 set(leader, soft);
             }
-            // Only a thread itself can install a filter: where another process sets the limit, it applies to all writes.
+            // A thread must install a filter itself. If another process sets the limit, it therefore applies
+            // to all writes.
             if let Some(thread) = self.threads.get_mut(&answer.tid)
                 && thread.pid == target
                 && soft != UNLIMITED
@@ -91,7 +94,8 @@ impl Tracer {
         }
     }
 
-    /// Has a thread, at the end of a call, install the filter that it is to have. False: it has none to install, or cannot.
+    /// Injects the pending filter installation into a thread stopped after a call. Returns false if there is
+    /// none or injection fails.
     pub(super) fn install_filter(&mut self, tid: i32) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;
@@ -112,7 +116,7 @@ impl Tracer {
         }
     }
 
-    /// The installation begins or has ended.
+    /// Handles the entry or exit stop of an injected filter installation.
     pub(super) fn limited(&mut self, tid: i32, mut limiting: Box<Limiting>) {
         if !limiting.begun {
             limiting.begun = true;
@@ -126,14 +130,14 @@ impl Tracer {
         if let Err(error) = restored {
             debug!("registers of {tid}: {error}");
         }
-        // The kernel looks at that on the way out of a stop, and only there.
+        // The kernel checks for a syscall restart only when leaving a stop, so request another.
         if ptrace::is_made_again(limiting.registers.rax as i64) {
             self.interrupt(tid);
         }
         self.go_on(tid, Resume::Run(0));
     }
 
-    /// A thread of a process with a limit is about to write something.
+    /// Handles the seccomp stop of a write, lifting `RLIMIT_FSIZE` if the target is a home object.
     pub(super) fn write_call(&mut self, tid: i32, registers: &Registers) {
         let pid = self.threads.get(&tid).map(|thread| thread.pid);
         let of_home = look_up(tid, registers.rdi as u32)
@@ -146,7 +150,8 @@ impl Tracer {
                     thread.within = Some(Within::Exempt);
                     Resume::ToCallEnd
                 } else {
-                    // The limit is looked at when a write begins: those that have waited since do not need it lifted.
+                    // The kernel checks the limit when a write starts, so writes that have since blocked no
+                    // longer need it lifted.
                     let exempt = &mut process.exempt;
                     if exempt.lifted && exempt.threads.iter().all(|&thread| has_begun(thread)) {
                         exempt.lifted = false;
@@ -160,7 +165,8 @@ impl Tracer {
         self.go_on(tid, how);
     }
 
-    /// A thread's write to a home object has ended, or the thread has.
+    /// Ends a thread's exemption from `RLIMIT_FSIZE` after its write or exit. Restores the limit if it was
+    /// the last.
     pub(super) fn end_exemption(&mut self, pid: u32, tid: i32) {
         let leader = self.mount.guests.leader_of(pid);
         let Some(process) = self.processes.get_mut(&pid) else {
@@ -177,7 +183,7 @@ impl Tracer {
     }
 }
 
-/// Lifts the limit of a thread's process. False if there is none.
+/// Lifts `RLIMIT_FSIZE` for a thread's process. Returns false if no limit is set.
 fn lift(exempt: &mut Exempt, tid: i32) -> bool {
     if !exempt.lifted {
         match credentials::file_limit(tid) {
@@ -195,7 +201,8 @@ fn lift(exempt: &mut Exempt, tid: i32) -> bool {
     true
 }
 
-/// Whether a thread that runs has waited for something since its write began, or does not run now. Waits a moment for that.
+/// Returns whether a thread's write is past the limit check, meaning that the thread is blocked or has
+/// blocked since. Spins for up to `BEGIN_MAX`.
 fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
     let deadline = Instant::now() + BEGIN_MAX;
     loop {
@@ -209,7 +216,7 @@ fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
     }
 }
 
-/// True unless a thread has filters of its own, which could forbid it to install ours.
+/// Returns true unless the guest has installed its own seccomp filters, which could forbid injected calls.
 pub(super) fn is_free(tid: i32, ours: usize) -> bool {
     let filters = |thread: &str| {
         let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
@@ -218,21 +225,22 @@ pub(super) fn is_free(tid: i32, ours: usize) -> bool {
             .find_map(|line| line.strip_prefix("Seccomp_filters:"))?;
         line.trim().parse::<usize>().ok()
     };
-    // Those of the session itself everybody has.
+    // Every guest inherits the session's own filters.
     let all = ours + filters("self").unwrap_or(0);
     filters(&tid.to_string()).is_none_or(|count| count <= all)
 }
 
-/// Has a thread that has stopped on its way back to its program make the call that installs the filter. No handler may run before that.
+/// Injects a `seccomp` call into a thread stopped before its return to user mode. Signals are blocked so that
+/// no handler runs first.
 fn begin(tid: i32, calls: &[u32]) -> std::io::Result<Limiting> {
     let mut registers = ptrace::registers(tid)?;
     let instruction = match registers.orig_rax as i64 {
-        // It was between two instructions of its own.
+        // The thread was stopped in user code, not in a system call.
         ..0 => {
             leave_sequence(tid, &mut registers)?;
             system_call_instruction(tid)?
         }
-        // It is where its new program begins, and no call is behind it.
+        // The thread is at its new program's entry point, with no `syscall` instruction before it.
         libc::SYS_execve | libc::SYS_execveat if registers.rax == 0 => system_call_instruction(tid)?,
         _ => registers.rip - 2,
     };

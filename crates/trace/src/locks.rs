@@ -1,6 +1,7 @@
-//! `flock` of directories: the node's kernel does not ask the file door for such locks, but keeps them to itself.
+//! `flock` on directories, which the node's kernel would handle locally without asking the FUSE server.
 //!
-//! It does ask about device control of a directory. So the call is made one for its duration ([`FLOCK_DIRECTORY`]).
+//! The kernel does forward directory ioctls, so the call is temporarily rewritten into an `ioctl`
+//! ([`FLOCK_DIRECTORY`]).
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
 use afield_guests::descriptors::is_directory;
@@ -10,7 +11,7 @@ use super::{Resume, Tracer, Within};
 use crate::sys::ptrace::{self, Registers};
 
 impl Tracer {
-    /// A thread is about to take or drop a lock.
+    /// Handles the seccomp stop of `flock`, rewriting it into an `ioctl` if the target is a directory.
     pub(super) fn lock_call(&mut self, tid: i32, registers: Registers) {
         let known = [libc::LOCK_SH, libc::LOCK_EX, libc::LOCK_UN];
         let operation = registers.rsi as i32;
@@ -36,7 +37,7 @@ impl Tracer {
         }
     }
 
-    /// The call has ended: its caller finds its registers as they were. If it is made again, it is as a lock's.
+    /// Restores the original registers after a rewritten `flock`, so that a restart also repeats `flock`.
     pub(super) fn lock_ended(&self, tid: i32, before: &Registers) {
         let restored = ptrace::registers(tid).and_then(|after| {
             let registers = Registers {

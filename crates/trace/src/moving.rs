@@ -1,4 +1,5 @@
-//! The tracer's part in a move: captures a guest when all its threads are stopped, and starts the threads of one that has arrived.
+//! The tracer's part in migration: captures a guest once all its threads are stopped, and starts the threads
+//! of an arriving guest.
 
 use std::collections::hash_map::Entry;
 
@@ -12,28 +13,28 @@ use super::{Resume, Thread, Tracer, siginfo};
 use crate::sys::ptrace;
 use afield_guests::read_inner;
 
-/// Why a guest cannot be looked at.
+/// The reason why a guest cannot be captured for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotStill {
-    /// A thread is in the middle of something.
+    /// A thread has not reached a safe point yet; a retry may succeed.
     Busy(String),
-    /// It will not be possible later either.
+    /// The guest cannot be captured, and retrying will not help.
     Never(String),
 }
 
-/// How far a process is on its way from or to another node.
+/// The migration state of a process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Journey {
-    /// It is here.
+    /// The process is not migrating.
     #[default]
     None,
-    /// It has been looked at, and does nothing before it is known where it goes on.
+    /// The process has been captured and stays stopped until the migration commits or aborts.
     Departing,
-    /// It runs elsewhere: nobody is told of the end of what is here.
+    /// The process now runs elsewhere. The exit of the local copy is not reported.
     Left,
-    /// It executes what it is made of: it may be stopped on the way there, and goes on.
+    /// An arriving process is about to execute its skeleton program, and resumes from any stop until then.
     Coming,
-    /// It is being made.
+    /// An arriving process is being restored from its image.
     Making,
 }
 
@@ -56,7 +57,8 @@ impl Tracer {
         }
     }
 
-    /// Looks at a guest whose threads are all stopped on their way back to their program. From then on it is.
+    /// Captures the image of a guest whose threads are all stopped at safe points. The guest stays stopped
+    /// afterwards.
     pub fn capture(&mut self, pid: u32, sleepers: &Sleepers) -> Result<Image, NotStill> {
         let never = |why: &str| Err(NotStill::Never(why.to_owned()));
         let threads = {
@@ -98,7 +100,7 @@ impl Tracer {
         }
         let of_threads = image.threads.iter_mut().flat_map(|thread| &mut thread.pending);
         for signal in image.pending.iter_mut().chain(of_threads) {
-            // What is pending here under a mark is what home has said.
+            // Replace placeholders with the real siginfos from home.
             if let Some(truth) = self.handle.siginfos.look(pid, &signal.0) {
                 signal.0 = truth.to_vec();
             }
@@ -109,7 +111,7 @@ impl Tracer {
         Ok(image)
     }
 
-    /// What a thread is in the middle of, for people.
+    /// Describes what a thread is doing, for error messages.
     fn occupation(&self, tid: i32) -> String {
         let Some(thread) = self.threads.get(&tid) else {
             return "it has ended".to_owned();
@@ -126,7 +128,7 @@ impl Tracer {
         }
     }
 
-    /// A guest goes on where it was.
+    /// Resumes a captured guest on this node.
     pub fn go_on_here(&mut self, pid: u32) {
         self.mount.guests.lock().set_takes_copy(pid, false);
         let Some(process) = self.processes.get_mut(&pid) else {
@@ -136,14 +138,14 @@ impl Tracer {
             return;
         }
         let threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
-        // The kernel looks whether a call is to be made again on the way out of a stop.
+        // The kernel checks for a syscall restart when a thread leaves a stop.
         for tid in threads.map(|(tid, _)| *tid).collect::<Vec<_>>() {
             self.interrupt(tid);
         }
         self.resume_parked(Some(pid));
     }
 
-    /// It goes on elsewhere: what is here of it ends.
+    /// Kills the local copy of a guest that has migrated away.
     pub fn end_copy(&mut self, pid: u32) {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.journey = Journey::Left;
@@ -156,7 +158,8 @@ impl Tracer {
         }
     }
 
-    /// A guest that comes has executed its skeleton, and stays there.
+    /// Parks an arriving guest that has just executed its skeleton program. Returns false for any other
+    /// guest.
     pub(super) fn has_come(&mut self, tid: i32, pid: u32) -> bool {
         let comes = |process: &super::Process| process.journey == Journey::Coming;
         if !self.processes.get(&pid).is_some_and(comes) {
@@ -170,7 +173,8 @@ impl Tracer {
         true
     }
 
-    /// Begins to make a guest of its skeleton. `files` are its descriptors of what it is to map, `closed` those that it has closed on `execve`.
+    /// Starts restoring a guest's image into its skeleton process. `files` are descriptors of the files to
+    /// map, and `closed` the descriptors to mark close-on-exec.
     pub fn begin_restore(
         &mut self,
         pid: u32,
@@ -202,7 +206,7 @@ impl Tracer {
         self.mount.guests.inject(pid, begin)
     }
 
-    /// Makes its threads.
+    /// Finishes restoring an arriving guest by creating its threads, which stay stopped.
     pub fn finish_restore(&mut self, pid: u32, mut restore: Restore) -> Result<(), String> {
         let image = restore.image_mut();
         let process = self.processes.get_mut(&pid).ok_or("it was killed")?;
@@ -232,7 +236,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// A guest that has come runs from now on.
+    /// Starts running a guest that has migrated to this node.
     pub fn run_here(&mut self, pid: u32) {
         let Some(process) = self.processes.get_mut(&pid) else {
             return;

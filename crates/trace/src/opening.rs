@@ -1,28 +1,30 @@
-//! Opening what is no link natively: names in a guest's directory of `/proc` that lead to the node's kernel's (`fs::proc`).
+//! Emulates `O_NOFOLLOW` on entries of a guest's `/proc` directory that are symlinks into the node's procfs
+//! (`fs::proc`) but are not symlinks natively.
 //!
-//! Who opens without following links is told that it is one. Then the call is made once more, for which it is followed, and the caller finds its registers as
-//! they were. Who wants a way only (`O_PATH`) has got one to the link: that is closed first.
+//! Such an `open` fails because of the link. The tracer repeats the call without `O_NOFOLLOW` and then
+//! restores the caller's registers. With `O_PATH`, the first call opens the link itself, so that descriptor
+//! is closed first.
 
 use tracing::debug;
 
 use super::{Resume, Tracer, Within};
 use crate::sys::ptrace::{self, Registers};
 
-/// A call that is made once more.
+/// State of an `open` that is retried without `O_NOFOLLOW`.
 #[derive(Debug)]
 pub(super) struct Opening {
-    /// The thread's, at the end of the first.
+    /// The thread's registers at the end of the original call.
     registers: Registers,
-    /// What the first has opened: the link.
+    /// The `O_PATH` descriptor for the link, if the original call opened it.
     link: Option<u64>,
-    /// The next call has begun.
+    /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
 
-/// What the kernel says in place of opening a link.
+/// The errors that `open` with `O_NOFOLLOW` returns for a symlink.
 const IS_LINK: [i64; 2] = [-(libc::ELOOP as i64), -(libc::ENOTDIR as i64)];
 
-/// The flags of a call that opens.
+/// Returns the register that holds the flags of `open` or `openat`.
 fn flags(registers: &mut Registers) -> Option<&mut u64> {
     match registers.orig_rax as i64 {
         libc::SYS_open => Some(&mut registers.rsi),
@@ -32,7 +34,7 @@ fn flags(registers: &mut Registers) -> Option<&mut u64> {
 }
 
 impl Tracer {
-    /// A call that has just ended is made once more if it has failed because of a link, or has opened one.
+    /// Schedules a retry of a finished `open` that failed on a symlink or opened the link itself.
     pub(super) fn note_opening(&mut self, tid: i32, registers: Registers) {
         let link = (registers.rax as i64 >= 0).then_some(registers.rax);
         if (link.is_some() || IS_LINK.contains(&(registers.rax as i64)))
@@ -46,7 +48,7 @@ impl Tracer {
         }
     }
 
-    /// Has it made.
+    /// Injects the next call of an `open` retry: closing the link's descriptor, or the `open` itself.
     pub(super) fn open_again(&mut self, tid: i32, opening: Box<Opening>) {
         let mut registers = opening.registers;
         match opening.link {
@@ -74,7 +76,7 @@ impl Tracer {
         self.go_on(tid, Resume::ToCallEnd);
     }
 
-    /// It begins or has ended.
+    /// Handles the entry or exit stop of a call injected to retry an `open`.
     pub(super) fn opened(&mut self, tid: i32, mut opening: Box<Opening>) {
         if !opening.begun {
             opening.begun = true;
@@ -100,7 +102,7 @@ impl Tracer {
         self.go_on(tid, Resume::Run(0));
     }
 
-    /// A signal comes first: afterwards the program makes its call anew.
+    /// Cancels an `open` retry because a signal arrived. The original call is restarted afterwards.
     pub(super) fn end_opening(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -113,7 +115,7 @@ impl Tracer {
         }
         let Some(opening) = opening else { return };
         let registers = match opening.link {
-            // It has what it would otherwise have twice.
+            // Return the link's descriptor; a restart would leak it.
             Some(_) => opening.registers,
             None => ptrace::before_call(&opening.registers),
         };

@@ -1,4 +1,4 @@
-//! What other threads ask of the tracer.
+//! Commands that other threads send to the tracer.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,114 +18,116 @@ use crate::sys::seccomp::Listener;
 use afield_guests::quota::Seat;
 use afield_mount::fs::HomeReply;
 
-/// An order to the tracer. Threads are named by their id in the session's pid namespace, processes by home pid.
+/// A command for the tracer. Threads are identified by their id in the session's pid namespace, processes by
+/// home pid.
 #[derive(Debug)]
 pub enum Order {
-    /// A first guest will be started: what comes for it until then is not to be lost.
+    /// A job's first guest is about to start; buffer events for it until then.
     Expect { pid: u32 },
-    /// It could not be started.
+    /// The expected guest could not be started.
     Unexpect { pid: u32 },
-    /// It is executing its program, or has ended in that: nobody else will tell home of it.
+    /// A new guest is calling `execve`, or has died doing so. Only the tracer will report the outcome to
+    /// home.
     Executing { pid: u32 },
-    /// Trace this process, which init has just made.
+    /// Attach to a process that init has just created.
     Seize {
         pid: u32,
         tid: i32,
-        /// Its place among those that this home may have.
+        /// The process's slot in this home's guest quota.
         seat: Seat,
         answer: SyncSender<io::Result<()>>,
     },
-    /// Home's answer to a fork.
+    /// Home's reply to a fork request.
     Forked { id: u64, result: Result<u32, i32> },
-    /// Home has done for the deputy of this child what a fork does.
+    /// Home has finished setting up this child's pre-forked deputy.
     Settled { parent: u32, child: u32 },
-    /// Give these spares back to home.
+    /// Return these unused pre-forked deputies to home.
     GiveBackSpares { parent: u32, pids: Vec<u32> },
     /// A signal from home for a guest that has not executed its program yet.
     EarlySignal { pid: u32, info: Box<[u8; 128]> },
     /// A signal from home is pending for a guest.
     Signalled { pid: u32, info: Box<[u8; 128]> },
-    /// End a guest at once.
+    /// Kill a guest immediately.
     Kill { pid: u32 },
-    /// Keep a guest from computing.
+    /// Pause a guest.
     Hold { pid: u32 },
-    /// Let it compute again.
+    /// Resume a guest paused by `Hold`.
     Release { pid: u32 },
-    /// Answer a notified call that was interrupted at home: the thread stops on its way out, so that the kernel looks at
-    /// `error` (`-ERESTARTSYS` and its kin) as it does for a signal.
+    /// Answer a forwarded call that was interrupted at home. The thread is stopped as it leaves the call, so
+    /// that the kernel processes `error` (such as `-ERESTARTSYS`) as it would for a signal.
     AnswerInterrupted {
         tid: i32,
         listener: Arc<Listener>,
         notification: u64,
         error: i64,
     },
-    /// Let the node execute a notified `stat`, and correct the owner it shows.
+    /// Let the node execute an intercepted `stat`, and correct the owner in its result.
     AnswerStopping {
         tid: i32,
         listener: Arc<Listener>,
         notification: u64,
     },
-    /// Give the file door's `reply`, an `EINTR`, to a thread whose call is to be restarted as natively.
+    /// Send the FUSE `reply`, an `EINTR`, and give the thread's call its native restart behaviour.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
-    /// Give the file door's `reply` to a thread, and correct the result of its call.
+    /// Send the FUSE `reply` and fix up the result of the thread's call.
     Correct {
         tid: i32,
         correction: Correction,
         reply: Vec<u8>,
     },
-    /// A guest's files have a new limit: put it in force, then answer the call that set it.
+    /// Apply a guest's new `RLIMIT_FSIZE`, then answer the call that set it.
     LimitFiles {
         process: u32,
         soft: u64,
         answer: Answered,
     },
-    /// Answer a call by which descriptors were received, with which something is left to be done.
+    /// Answer a receive call whose descriptors need further setup by the tracer.
     AnswerReceived { received: Received, answer: Answered },
-    /// Some calls of a thread's process may be about something of home's from now on: when the call that it is in ends, it is given a
-    /// filter for them. Then do this.
+    /// Trace calls of a thread's process that may now involve home objects. The filter is installed when the
+    /// thread's current call ends; `then` runs once that is arranged.
     Watch {
         tid: i32,
         watch: Watch,
         then: Task<OnWatched>,
     },
-    /// Keep guests still, but for a thread that waits for that; then do this.
+    /// Quiesce guests, except for the blocked thread `sender`, and then run `then`.
     KeepStill {
         pids: Vec<u32>,
         sender: Option<i32>,
-        /// Not at once.
+        /// Delay the first check by one polling interval.
         later: bool,
         then: Task<OnStill>,
     },
-    /// Have a thread of each of these, which are still, make calls; then do this.
+    /// Inject calls into one thread of each quiesced guest, and then run `then`.
     Force {
         calls: Vec<(u32, Vec<ForcedCall>)>,
         then: Task<OnForced>,
     },
-    /// Nobody need be still any longer.
+    /// Resume all quiesced guests.
     EndStillness,
-    /// A guest wants to hear when its parent ends (`PR_SET_PDEATHSIG`), and has told home: see to that, then answer the call.
+    /// Watch the parent thread of a guest that has set `PR_SET_PDEATHSIG` at home, then answer the call.
     MindParent { pid: u32, answer: Answered },
-    /// A signal may have become pending for a thread that waits in a forwarded call.
+    /// Check for pending signals on a thread that is blocked in a forwarded call.
     Look { tid: i32 },
-    /// Nothing goes to home or comes from there: no guest may compute until that is different.
+    /// Pause all guests because home is unreachable.
     Freeze,
-    /// Home can be reached again.
+    /// Resume frozen guests because home is reachable again.
     Thaw,
-    /// Whoever stops from now on stays so: the kernel is being told of changed files.
+    /// Keep any thread that stops from resuming while the kernel's file caches are invalidated.
     Hush,
-    /// It has been told: they go on.
+    /// Cache invalidation is complete; resume the threads kept by `Hush`.
     Unhush,
-    /// Give the file door's `reply` to a thread, which is to stop before it gets to know it.
+    /// Send the FUSE `reply`, but stop the thread before it can see the result.
     ReplyHushed { tid: i32, reply: HomeReply },
-    /// A first guest will be made that comes from another node.
+    /// A guest migrating to this node is about to be created.
     ExpectMoved { pid: u32 },
-    /// Do something that only this thread can do.
+    /// Run a closure on the tracer thread.
     Do(Task<OnTracer>),
-    /// Tell home who is here.
+    /// Send home the pids of this session's guests.
     Guests { answer: Answer<Vec<u32>> },
-    /// Tell home how the session is.
+    /// Send home the session's statistics.
     Statistics { answer: Answer<Statistics> },
-    /// The world has ended: report what is left to report, and end the session.
+    /// The sandbox has exited; report any remaining events and end the session.
     End,
 }
 
@@ -153,13 +155,13 @@ impl From<FileOrder> for Order {
     }
 }
 
-/// What is done when a thread will stop at the end of its call.
+/// Callback that runs once a thread is certain to stop at the end of its current call.
 pub type OnWatched = Box<dyn FnOnce() + Send>;
 
-/// What is done with the tracer.
+/// A closure to run on the tracer thread.
 pub type OnTracer = Box<dyn FnOnce(&mut Tracer) + Send>;
 
-/// Something to be done, which cannot be shown.
+/// Wraps a closure to give it a `Debug` implementation.
 pub struct Task<T>(pub T);
 
 impl<T> std::fmt::Debug for Task<T> {
@@ -168,32 +170,32 @@ impl<T> std::fmt::Debug for Task<T> {
     }
 }
 
-/// A notified call and its result.
+/// An intercepted call and the result to answer it with.
 #[derive(Debug)]
 pub struct Answered {
     /// The calling thread.
     pub tid: i32,
-    /// Where it was notified.
+    /// The seccomp listener that received the call.
     pub listener: Arc<Listener>,
-    /// As what.
+    /// The seccomp notification id.
     pub notification: u64,
-    /// A value or a negated errno.
+    /// The return value or a negated errno.
     pub result: i64,
 }
 
-/// The queue of orders, and the two descriptors the tracer waits on.
+/// The tracer's command queue, and the two descriptors that the tracer polls.
 #[derive(Debug)]
 pub struct Orders {
     sender: Sender<Order>,
     receiver: Mutex<Receiver<Order>>,
-    /// Readable while there may be orders.
+    /// An eventfd that is readable while commands may be queued.
     event: OwnedFd,
-    /// Readable when a guest has stopped or ended (`SIGCHLD`).
+    /// A signalfd for `SIGCHLD`, readable when a guest has stopped or exited.
     children: OwnedFd,
 }
 
 impl Orders {
-    /// An empty queue. `SIGCHLD` must be blocked in the calling thread and all others of the process.
+    /// Creates an empty queue. `SIGCHLD` must be blocked in all threads of the process.
     pub fn new() -> io::Result<Self> {
         let (sender, receiver) = channel();
         Ok(Self {
@@ -204,16 +206,16 @@ impl Orders {
         })
     }
 
-    /// Gives an order. Each comes from a request, a notification or a frame that is in flight, so their number is
-    /// bounded by what these are bounded by.
+    /// Queues a command. Each command stems from an in-flight request, notification or frame, so the limits
+    /// on those bound the queue.
     pub fn give(&self, order: Order) {
-        // The receiver lives as long as we do.
+        // The receiver lives as long as `self`.
         let _ = self.sender.send(order);
-        // Full only if the counter is at its maximum, in which case it is readable anyway.
+        // The write fails only if the counter is at its maximum, in which case it is readable anyway.
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 
-    /// The next order, if any.
+    /// Dequeues the next command without blocking.
     pub(super) fn next(&self) -> Option<Order> {
         self.receiver
             .lock()
@@ -222,7 +224,7 @@ impl Orders {
             .ok()
     }
 
-    /// Waits for an order or a stop, at most for `limit`.
+    /// Waits up to `limit` for a command or a ptrace stop.
     pub(super) fn wait(&self, limit: Option<Duration>) -> io::Result<()> {
         let mut polls = [
             PollFd::new(&self.event, PollFlags::IN),
@@ -236,7 +238,7 @@ impl Orders {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        // What they say is not needed: the queue and the kernel are asked anyway.
+        // The contents do not matter: the caller checks the queue and calls `wait` anyway.
         let mut drain = [0; 256];
         for descriptor in [self.event.as_fd(), self.children.as_fd()] {
             let _ = rustix::io::read(descriptor, &mut drain);

@@ -1,5 +1,6 @@
-//! `CAP_IPC_OWNER`: the node's kernel has the System V objects, and checks who may use them. When a process loses the capability at home,
-//! by another user or by `capset`, its thread here loses it as well.
+//! `CAP_IPC_OWNER`. System V IPC objects live in the node's kernel, which checks access to them. When a
+//! process loses the capability at home, through a uid change or `capset`, its thread on the node must drop
+//! it too.
 
 use afield_image::{Call, Caller, Injector};
 use tracing::debug;
@@ -11,7 +12,7 @@ use crate::sys::credentials::{CAPABILITY_HEADER_BYTES, without_ipc};
 use crate::sys::{memory, ptrace};
 
 impl Tracer {
-    /// A thread waits in a call by which it loses the capability, if the call succeeds.
+    /// Arranges for a thread to drop `CAP_IPC_OWNER` if its current call succeeds.
     pub fn gives_up_ownership(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.gives_up_ownership = true;
@@ -19,7 +20,7 @@ impl Tracer {
         self.disturb(tid);
     }
 
-    /// Takes the capability from a thread that has stopped at the end of such a call.
+    /// Drops `CAP_IPC_OWNER` from a thread stopped after a successful call that gave up the capability.
     pub(super) fn take_ownership(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -28,7 +29,7 @@ impl Tracer {
             return;
         }
         let pid = thread.pid;
-        // One that is restarted is notified again.
+        // A restarted call is intercepted again, which sets the flag again.
         if ptrace::registers(tid).is_ok_and(|registers| registers.rax == 0)
             && let Err(error) = self.mount.guests.inject(pid, || give_up(tid))
         {
@@ -37,7 +38,7 @@ impl Tracer {
     }
 }
 
-/// Has a stopped thread lose the capability, and leaves it as it was otherwise.
+/// Injects a `capset` that drops `CAP_IPC_OWNER` into a stopped thread, preserving all other state.
 fn give_up(tid: i32) -> Result<(), afield_image::Error> {
     let failed = |error| afield_image::Error::Kernel {
         step: "capset".to_owned(),

@@ -1,28 +1,30 @@
-//! `PR_SET_PDEATHSIG`: a process gets its signal when the thread ends that has made it.
+//! `PR_SET_PDEATHSIG`: signals a process when the thread that created it exits.
 //!
-//! That the whole parent ends is seen by home's kernel, for which the deputies are parents and children.
+//! Home's kernel handles the exit of the whole parent process, because the deputies are parent and child
+//! there.
 //!
-//! If only the thread ends that made the child, the node tells home (`deserted`) and the child's deputy sends the signal to itself. Such
-//! threads stop at their end, because the kernel reports the end of a process's first thread only when all others have ended.
+//! If only the creating thread exits, the node notifies home (`deserted`) and the child's deputy signals
+//! itself. Such threads get a ptrace exit stop, because the kernel reports a thread group leader's exit only
+//! after all other threads have exited.
 
 use tracing::debug;
 
 use super::{Answered, Process, Resume, Tracer, resume};
 use crate::sys::{ptrace, seccomp};
 
-/// Of `/proc/TID/stat`: the kernel's `PF_EXITING`.
+/// The `PF_EXITING` bit in the flags field of `/proc/TID/stat`.
 const EXITING: u64 = 4;
 
 impl Tracer {
-    /// A process wants to hear when the thread ends that has made it, and is told when that thread will say so. Of a process's first thread the kernel says
-    /// so by itself only when the others have ended, too.
+    /// Requests an exit stop for the parent thread of `pid`, then answers its `PR_SET_PDEATHSIG` call.
+    /// Without the stop, a leader's exit is reported only after all other threads have exited.
     pub(super) fn mind_parent(&mut self, pid: u32, answer: &Answered) {
         let maker = self.processes.get(&pid).and_then(|process| process.maker);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
         if let Some((parent, maker)) = parent
             && self.is_ending(maker)
         {
-            // That is over, and no news.
+            // The exit began before the request, so reparent without a signal.
             self.maker_is_gone(parent, maker);
         }
         self.mind(pid);
@@ -34,7 +36,8 @@ impl Tracer {
         }
     }
 
-    /// Has the thread stop at its end that is a process's parent. From now on it does not get there without having stopped before.
+    /// Requests an exit stop for a process's parent thread. The thread is interrupted so that it cannot exit
+    /// before that is enabled.
     fn mind(&mut self, pid: u32) {
         let maker = self.processes.get(&pid).and_then(|process| process.maker);
         if let Some((tid, thread)) = maker.and_then(|tid| Some((tid, self.threads.get_mut(&tid)?)))
@@ -46,7 +49,7 @@ impl Tracer {
         }
     }
 
-    /// A thread is stopped that may be to tell of its end.
+    /// Enables `PTRACE_O_TRACEEXIT` on a stopped thread if that has been requested.
     pub(super) fn expect_end(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid)
             && std::mem::take(&mut thread.is_to_tell)
@@ -56,7 +59,7 @@ impl Tracer {
         }
     }
 
-    /// It tells.
+    /// Handles a thread's exit stop, triggering its children's parent-death signals.
     pub(super) fn about_to_end(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.ending = true;
@@ -68,12 +71,12 @@ impl Tracer {
                 self.mind(pid);
             }
         }
-        // Whatever is kept still, this computes no more.
+        // Resume even if guests are paused: this thread runs no more user code.
         resume(tid, Resume::Run(0));
     }
 
-    /// A thread has ended, or is about to: another one of its process has its children. Those of them that want to hear of that; none if all of the process
-    /// ends, of which they hear in a moment.
+    /// Reparents an exiting thread's children to another thread of its process. Returns the children that
+    /// need a parent-death signal; none if the whole process is exiting, since home then signals them.
     pub(super) fn maker_is_gone(&mut self, pid: u32, tid: i32) -> Vec<u32> {
         let is_its = |child: &Process| child.maker == Some(tid);
         if !self.processes.values().any(is_its) {
@@ -91,7 +94,7 @@ impl Tracer {
         told
     }
 
-    /// Another thread of its process that goes on.
+    /// Returns another thread of process `pid` that is not exiting.
     fn heir_of(&self, pid: u32, tid: i32) -> Option<i32> {
         let threads = {
             let register = self.mount.guests.lock();
@@ -101,7 +104,7 @@ impl Tracer {
         threads.unwrap_or_default().into_iter().find(goes_on)
     }
 
-    /// Whether a thread is on its way to its end, as when its process ends.
+    /// Returns whether a thread is exiting, alone or with its process.
     fn is_ending(&self, tid: i32) -> bool {
         let tells = self
             .threads
@@ -109,13 +112,14 @@ impl Tracer {
             .map(|thread| (thread.ending, thread.tells_of_end));
         match tells {
             None | Some((true, _)) => true,
-            // It may have stopped there, which we have not heard yet.
+            // The thread may be in an exit stop that has not been collected yet.
             Some((_, true)) if ptrace::is_at_its_end(tid) => true,
             _ => ends(tid),
         }
     }
 
-    /// A process has ended, whose last thread this was; or another one is left of it, which has executed a program.
+    /// Changes the parent thread of the children of `before`: to `None` when the process has exited, or to
+    /// the surviving thread after `execve`.
     pub(super) fn maker_is(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();
         for (child, process) in &mut self.processes {
@@ -131,7 +135,8 @@ impl Tracer {
     }
 }
 
-/// Whether the kernel has a thread end, or is about to: it kills all others when one ends the process.
+/// Returns whether a thread is exiting or has `SIGKILL` pending, as it does when another thread ends the
+/// process.
 fn ends(tid: i32) -> bool {
     afield_link::machine::read_proc(format!("/proc/{tid}/stat"))
         .ok()
@@ -139,7 +144,7 @@ fn ends(tid: i32) -> bool {
         .is_none_or(|(flags, pending)| flags & EXITING != 0 || pending & 1 << (libc::SIGKILL - 1) != 0)
 }
 
-/// Flags of a thread, and its own signals that are pending.
+/// Parses a thread's flags and thread-directed pending signals from `/proc/TID/stat`.
 fn fate(stat: &str) -> Option<(u64, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(6);

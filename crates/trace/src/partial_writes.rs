@@ -1,7 +1,8 @@
-//! Completes writes that a stop has ended.
+//! Completes writes that a ptrace stop cut short.
 //!
-//! A write that waits for room, and has written something already, ends when its thread is stopped. Natively nobody would have stopped it:
-//! the rest is written by further calls, and the program sees one. So it is with who receives and wants all (`MSG_WAITALL`).
+//! A blocked write that has already transferred data returns early when its thread is stopped. Natively there
+//! would be no stop, so the tracer injects calls for the remainder and the program sees a single write. The
+//! same applies to receives with `MSG_WAITALL`.
 
 use std::collections::VecDeque;
 
@@ -15,26 +16,27 @@ use crate::sys::seccomp::descriptor_of;
 use crate::sys::signals::State;
 use afield_guests::descriptors::{Shown, have_descriptors_come, look_up, shown};
 
-/// What is left of a write.
+/// The remainder of a partial write or `MSG_WAITALL` receive.
 #[derive(Debug)]
 pub(super) struct Rest {
-    /// The thread's, at the end of the call.
+    /// The thread's registers at the end of the original call.
     registers: Registers,
-    /// Bytes that are written.
+    /// Number of bytes transferred so far.
     done: u64,
-    /// What is not: addresses and lengths.
+    /// The remaining buffers, as address and length.
     pieces: VecDeque<(u64, u64)>,
-    /// It is a message: the call that sends or receives more of it, and its flags. What is written may be one, too.
+    /// The socket call and flags used for the remainder, or `None` to use `write`. A plain write also tries
+    /// `sendto` first.
     message: Option<(i64, u64)>,
-    /// The call has begun.
+    /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
 
-/// Most pieces of a vector.
+/// Maximum number of iovecs per call.
 const PIECES_MAX: usize = 1024;
 
 impl Tracer {
-    /// Notes what is left of a write that has just ended because its thread was stopped.
+    /// Records the remainder of a write that returned early because its thread was stopped.
     pub(super) fn note_rest(&mut self, tid: i32, registers: &Registers) {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else {
             return;
@@ -47,7 +49,7 @@ impl Tracer {
             return;
         };
         if rest.is_written() && !is_free(tid, process.own_filters()) {
-            // Its filters may forbid to send.
+            // The guest's own seccomp filters may forbid `sendto`.
             rest.message = None;
         }
         if let Some(thread) = self.threads.get_mut(&tid)
@@ -57,7 +59,7 @@ impl Tracer {
         }
     }
 
-    /// Lets a thread go on, with what is left of its write if there is something, or what it opens once more.
+    /// Resumes a thread, first injecting any pending `open` retry or write remainder.
     pub(super) fn proceed(&mut self, tid: i32, how: Resume) {
         if let (Resume::Run(0), Some(thread)) = (how, self.threads.get_mut(&tid))
             && thread.within.is_none()
@@ -75,13 +77,14 @@ impl Tracer {
         }
     }
 
-    /// Has the thread write the next piece.
+    /// Injects a call that transfers the next buffer of a partial write.
     fn write_rest(&mut self, tid: i32, mut rest: Box<Rest>) {
         let Some(&(address, length)) = rest.pieces.front() else {
             return self.finish_rest(tid, &rest);
         };
         if self.stays(tid) {
-            // It stops on its way back to its program, where descriptors can be given to it. What is left is noted there again.
+            // Let the thread reach a safe point, where it can receive descriptors. The remainder is recorded
+            // again there.
             return self.finish_rest(tid, &rest);
         }
         let before = &rest.registers;
@@ -107,7 +110,7 @@ impl Tracer {
         self.go_on(tid, Resume::ToCallEnd);
     }
 
-    /// A call of the rest begins or has ended.
+    /// Handles the entry or exit stop of a call injected to complete a partial write.
     pub(super) fn rest_written(&mut self, tid: i32, mut rest: Box<Rest>) {
         if !rest.begun {
             rest.begun = true;
@@ -126,13 +129,13 @@ impl Tracer {
                     rest.pieces.clear();
                 }
             }
-            // It is no socket.
+            // The descriptor is not a socket; fall back to `write`.
             _ if result == -i64::from(libc::ENOTSOCK) && rest.message.is_some() && rest.is_written() => {
                 rest.message = None;
             }
-            // It was stopped once more.
+            // The thread was stopped again; retry.
             _ if ptrace::is_made_again(result) && !interrupted() => {}
-            // It is for the next call.
+            // Save the error for the next call.
             _ => {
                 if let Some(Shown::Handle(handle)) = shown(tid, rest.registers.rdi as u32) {
                     let streams = &self.mount.files.handles.streams;
@@ -144,7 +147,8 @@ impl Tracer {
         self.write_rest(tid, rest);
     }
 
-    /// A signal comes before the rest is written: the program hears how much was.
+    /// Abandons the remainder of a write, for example because of a signal. The call returns the bytes written
+    /// so far.
     pub(super) fn end_rest(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -168,7 +172,7 @@ impl Tracer {
 }
 
 impl Rest {
-    /// Whether the program has not called it a message.
+    /// Returns whether the original call was `write` or `writev` rather than a socket call.
     fn is_written(&self) -> bool {
         [libc::SYS_write, libc::SYS_writev].contains(&(self.registers.orig_rax as i64))
     }
@@ -190,13 +194,13 @@ impl Rest {
     }
 }
 
-/// What is left of a call that has just ended, of a thread of this process.
+/// Computes the remainder of a thread's finished call, if it was a blocking transfer that returned short.
 fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<Rest> {
     let done = u64::try_from(registers.rax as i64)
         .ok()
         .filter(|&done| done > 0)?;
     let descriptor = registers.rdi as u32;
-    // Who is told how much was sent gets no signal.
+    // A write that returns a partial count must not raise `SIGPIPE`.
     let send = |flags| Some((libc::SYS_sendto, flags | libc::MSG_NOSIGNAL as u64));
     let (pieces, message) = match registers.orig_rax as i64 {
         libc::SYS_write => (VecDeque::from([(registers.rsi, registers.rdx)]), send(0)),
@@ -242,7 +246,8 @@ fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<Rest> {
     Some(rest)
 }
 
-/// Whether who receives from a stream of the node's own waits for all. Where descriptors have come it has perhaps all that it can have.
+/// Returns whether a receive on a node-local stream socket must wait for the full length (`MSG_WAITALL`). If
+/// descriptors are queued, the short read may be legitimate.
 fn wants_all((leader, descriptor): (i32, u32), flags: u64) -> bool {
     let how = flags & (libc::MSG_WAITALL | libc::MSG_PEEK) as u64;
     let is_stream = || {
@@ -290,7 +295,7 @@ mod tests {
         rest.skip(4);
         assert_eq!(rest.pieces, [(1004, 6), (2000, 0), (3000, 5)]);
         rest.skip(6);
-        // Nor is nothing.
+        // Empty buffers are skipped too.
         assert_eq!(rest.pieces, [(3000, 5)]);
         rest.skip(1);
         assert_eq!(rest.pieces, [(3001, 4)]);

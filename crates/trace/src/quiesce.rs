@@ -1,10 +1,11 @@
-//! Quiesces guests while their descriptors are replaced, and has their threads make calls meanwhile.
+//! Quiesces guests while their descriptors are replaced, and injects calls into their threads.
 //!
-//! The kernel puts a descriptor only into a process of which a thread waits in a notified call. So one thread of each makes a call
-//! for that (`TAKE_DESCRIPTORS`), which is answered when the descriptors are there, and goes on as it was.
+//! The kernel installs a descriptor only in a process that has a thread blocked on a seccomp notification.
+//! One thread of each guest therefore makes an injected call (`TAKE_DESCRIPTORS`), which is answered once the
+//! descriptors are installed. The thread's state is then restored.
 //!
-//! The program must not notice the stop. The kernel restarts most calls by itself; those that end with `EINTR` after any stop are restarted
-//! here, and what is missing of a write is written (see [`super::partial_writes`]).
+//! The program must not notice the stop. The kernel restarts most calls itself. This module restarts those
+//! that fail with `EINTR` after any stop, and partial writes are completed (see [`super::partial_writes`]).
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,35 +23,36 @@ use crate::sys::ptrace::{self, Registers};
 use crate::sys::signals::State;
 use crate::sys::{memory, process};
 
-/// How often is looked whether threads that guests are waited for wait at home: nobody tells of that.
+/// Polling interval while quiescing guests. No event reports that a thread has blocked in a forwarded call.
 pub(super) const STILL_LOOK: Duration = Duration::from_millis(2);
 
-/// What is done when guests are still, by the memory thread; false: the thread for which they were to be is gone.
+/// Callback that runs on the memory thread once guests are quiesced. The argument is false if the requesting
+/// thread has exited.
 pub type OnStill = Box<dyn FnOnce(bool) + Send>;
 
-/// Guests that are to be still, and not all are yet.
+/// A quiesce request whose guests have not all stopped yet.
 pub(super) struct Stilling {
-    /// A thread of theirs that waits for that.
+    /// The guest thread whose blocked call triggered the request.
     sender: Option<i32>,
-    /// Not before that.
+    /// Earliest time at which the request may complete.
     from: Option<Instant>,
     then: OnStill,
 }
 
-/// A call that a thread is to make.
+/// A system call to inject into a guest thread.
 #[derive(Debug)]
 pub struct ForcedCall {
     number: u64,
     arguments: [u64; 6],
-    /// What the fourth argument is to be the address of.
+    /// Data to place in guest memory and pass by address as the fourth argument.
     data: Option<[u8; DATA_BYTES]>,
 }
 
-/// Bytes that a call can be given in memory: a `struct epoll_event`.
+/// Size of an injected call's memory argument, which is a `struct epoll_event`.
 const DATA_BYTES: usize = 12;
 
 impl ForcedCall {
-    /// Waits to be given descriptors.
+    /// Creates a `TAKE_DESCRIPTORS` call, which blocks while descriptors are installed.
     pub fn take() -> Self {
         Self {
             number: TAKE_DESCRIPTORS.into(),
@@ -59,7 +61,7 @@ impl ForcedCall {
         }
     }
 
-    /// Has an epoll instance watch something.
+    /// Creates an `epoll_ctl` call that adds descriptor `number` to `epoll`.
     pub fn watch(epoll: u32, number: u32, events: u32, data: u64) -> Self {
         let mut event = [0; DATA_BYTES];
         event[..4].copy_from_slice(&events.to_ne_bytes());
@@ -71,7 +73,7 @@ impl ForcedCall {
         }
     }
 
-    /// Maps a file, from an offset on, in common with others in place of what is there.
+    /// Creates an `mmap` call that replaces an address range with a shared mapping of a file.
     pub fn map((start, length): (u64, u64), protection: u32, (number, offset): (u32, u64)) -> Self {
         let flags = (libc::MAP_SHARED | libc::MAP_FIXED) as u64;
         Self {
@@ -82,23 +84,23 @@ impl ForcedCall {
     }
 }
 
-/// A thread that makes calls for the tracer.
+/// State of a thread that is executing injected calls.
 #[derive(Debug)]
 pub(super) struct Forced {
-    /// What it goes on with.
+    /// The registers with which the thread resumes.
     registers: Registers,
     blocked: u64,
-    /// Where there is an instruction that makes a system call.
+    /// Address of a `syscall` instruction in the guest.
     instruction: u64,
-    /// Where data can be, and what is there otherwise.
+    /// Address of scratch space below the stack, and its original contents.
     place: u64,
     below: Option<[u8; DATA_BYTES]>,
     calls: VecDeque<ForcedCall>,
-    /// The call has begun.
+    /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
 
-/// The calls on sockets that do so if the socket has a time limit.
+/// Calls that fail with `EINTR` after any stop if their socket has a timeout.
 const TIMED: [i64; 12] = [
     libc::SYS_read,
     libc::SYS_readv,
@@ -115,7 +117,8 @@ const TIMED: [i64; 12] = [
 ];
 
 impl Tracer {
-    /// Has guests be still, all but a thread that waits for that; `later`: they are already, but not where they can be used.
+    /// Quiesces guests, except for the blocked thread `sender`. `later` delays the check, for guests that are
+    /// already quiesced but not yet at a safe point.
     pub(super) fn keep_still(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnStill) {
         for &pid in pids {
             if self.processes.contains_key(&pid) && self.still.insert(pid) {
@@ -127,7 +130,7 @@ impl Tracer {
         self.stilling = Some(Stilling { sender, from, then });
     }
 
-    /// Has a guest's threads stop on their way back to its program, all but one.
+    /// Stops all of a guest's threads, except `but`, before they return to user mode.
     fn stop(&mut self, pid: u32, but: Option<i32>) {
         let threads = self.threads.iter_mut();
         let stopped: Vec<i32> = threads
@@ -142,12 +145,12 @@ impl Tracer {
         }
     }
 
-    /// Whether a guest's threads stay where they stop.
+    /// Returns whether a guest is being quiesced or awaits the return of a relayed connection.
     pub(super) fn is_to_be_still(&self, pid: u32) -> bool {
         self.still.contains(&pid)
     }
 
-    /// Whether a thread stays where it stops.
+    /// Returns whether a thread must stay stopped once it reaches a safe point.
     pub(super) fn stays(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| {
             let is_wanted = thread.attached.is_some()
@@ -158,7 +161,7 @@ impl Tracer {
         })
     }
 
-    /// Goes on with what was to be done when guests are still, if they are.
+    /// Runs the pending quiesce callback if all affected threads are stopped or blocked.
     pub(super) fn check_still(&mut self) {
         let Some(stilling) = &self.stilling else {
             return;
@@ -188,7 +191,8 @@ impl Tracer {
         }
     }
 
-    /// Whether a guest has its parent's memory, and the parent waits until it executes a program or ends. It does so soon, unless it is to go on with a copy.
+    /// Returns whether a guest is a `vfork` child that will soon release its parent by `execve` or exit.
+    /// False if it is to migrate with a copy of the memory.
     pub(super) fn has_borrowed(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register.process(pid).is_some_and(|process| process.takes_copy) {
@@ -199,7 +203,7 @@ impl Tracer {
         forks.any(|fork| fork.waits_for(pid))
     }
 
-    /// A thread stops at its next return to its program, for no reason of its own.
+    /// Requests a stop, invisible to the guest, before a thread's next return to user mode.
     pub(super) fn disturb(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.disturbed = true;
@@ -213,19 +217,20 @@ impl Tracer {
         }
     }
 
-    /// Whether somebody waits for guests to be still: their calls at home are not told of.
+    /// Returns whether a quiesce request is pending. The tracer must then poll, since forwarded calls raise
+    /// no event.
     pub(super) fn awaits_stillness(&self) -> bool {
         self.stilling.is_some()
     }
 
-    /// They need not be still any longer.
+    /// Resumes all quiesced guests.
     pub(super) fn end_stillness(&mut self) {
         self.stilling = None;
         self.still.clear();
         self.resume_parked(None);
     }
 
-    /// Has a thread of each of these, which are still, make calls.
+    /// Injects calls into one thread of each of the given quiesced guests.
     pub(super) fn force(&mut self, calls: Vec<(u32, Vec<ForcedCall>)>, then: OnForced) {
         let chosen: Vec<(i32, Vec<ForcedCall>)> = calls
             .into_iter()
@@ -241,7 +246,7 @@ impl Tracer {
         }
     }
 
-    /// A thread that can make a call: it was stopped between two instructions of its own.
+    /// Picks a thread of guest `pid` that is stopped at a safe point and can execute injected calls.
     fn choose(&self, pid: u32) -> Option<i32> {
         let process = self
             .processes
@@ -255,7 +260,7 @@ impl Tracer {
             .filter(|(_, thread)| thread.pid == pid && thread.is_calm())
             .map(|(tid, _)| *tid)
             .filter(|&tid| is_free(tid, own));
-        // Those that were in a call are in no restartable sequence.
+        // Prefer threads stopped in a system call, which cannot be inside a restartable sequence.
         let mut free: Vec<_> = free.collect();
         free.sort_by_key(|&tid| !in_call(tid));
         free.first().copied()
@@ -290,7 +295,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// Has a thread make its next call, or go on as it was.
+    /// Injects a thread's next call, or restores the thread if none is left.
     fn make_forced(&mut self, tid: i32, mut forced: Box<Forced>) {
         let Some(call) = forced.calls.pop_front() else {
             return self.end_forced(tid, &forced);
@@ -323,11 +328,11 @@ impl Tracer {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.within = Some(Within::Forced(forced));
         }
-        // Whatever else keeps it from running.
+        // Resume even if the guest is otherwise paused.
         resume(tid, Resume::ToCallEnd);
     }
 
-    /// The call begins or has ended.
+    /// Handles the entry or exit stop of a call injected into a quiesced thread.
     pub(super) fn forced(&mut self, tid: i32, mut forced: Box<Forced>) {
         if !forced.begun {
             forced.begun = true;
@@ -338,7 +343,8 @@ impl Tracer {
         }
         let result = ptrace::registers(tid).map_or(-1, |registers| registers.rax as i64);
         if ptrace::is_made_again(result) {
-            // Somebody has stopped the thread meanwhile. The kernel makes the call again on the way out of a stop.
+            // The thread was interrupted during the call. The kernel restarts the call when the thread leaves
+            // a stop.
             forced.begun = false;
             if let Some(thread) = self.threads.get_mut(&tid) {
                 thread.within = Some(Within::Forced(forced));
@@ -363,12 +369,13 @@ impl Tracer {
             debug!("registers of {tid}: {error}");
         }
         self.handle.lost(tid);
-        // The kernel looks whether the former call is to be made again on the way out of a stop.
+        // The kernel checks whether to restart the original call when the thread leaves a stop.
         self.interrupt(tid);
         resume(tid, Resume::Run(0));
     }
 
-    /// A thread was stopped for no reason of its own: what it was in the middle of goes on.
+    /// Hides a tracer-requested stop from a thread, by restarting its interrupted call or completing its
+    /// partial write.
     pub(super) fn calm(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -395,12 +402,13 @@ impl Tracer {
 }
 
 impl Thread {
-    /// Whether it can be interrupted.
+    /// Returns whether the thread can be interrupted: it is neither parked nor in an injected call.
     pub(super) fn can_be_stopped(&self) -> bool {
         !self.makes_call() && self.parked.is_none()
     }
 
-    /// Whether it makes a call for the tracer, which has to end before it is anywhere in its program.
+    /// Returns whether the thread is in an injected call, which must finish before its own registers are
+    /// restored.
     pub(super) fn makes_call(&self) -> bool {
         matches!(
             self.within,
@@ -425,12 +433,12 @@ impl Thread {
     }
 }
 
-/// Whether a thread has ended before others of its process.
+/// Returns whether a thread is a zombie, having exited before the rest of its process.
 pub(super) fn has_ended(tid: i32) -> bool {
     process::state(tid) == Some(b'Z')
 }
 
-/// Where a process has an instruction that makes a system call: the kernel maps some code into each.
+/// Returns the address of a `syscall` instruction in a process's vDSO.
 pub(super) fn system_call_instruction(tid: i32) -> io::Result<u64> {
     const INSTRUCTION: [u8; 2] = [0x0f, 0x05];
     let maps = std::fs::read_to_string(format!("/proc/{tid}/maps"))?;
@@ -450,11 +458,11 @@ pub(super) fn system_call_instruction(tid: i32) -> io::Result<u64> {
         .ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// Most of it that is looked through.
+/// Maximum number of vDSO bytes searched for a `syscall` instruction.
 const VDSO_BYTES_MAX: u64 = 64 << 10;
 
-/// If a thread was stopped in a restartable sequence (rseq), it goes on where that is aborted: it has been preempted. The kernel would
-/// not see that later, since the thread is elsewhere meanwhile.
+/// Redirects a thread stopped inside a restartable sequence (rseq) to the abort handler, since it was
+/// preempted. The kernel would miss this because the injected call moves the instruction pointer.
 pub(super) fn leave_sequence(tid: i32, registers: &mut Registers) -> io::Result<()> {
     let Some(area) = ptrace::sequence_area(tid) else {
         return Ok(());
@@ -464,7 +472,7 @@ pub(super) fn leave_sequence(tid: i32, registers: &mut Registers) -> io::Result<
     if place == [0; 8] {
         return Ok(());
     }
-    // `struct rseq_cs`: version and flags, start, length, where it is aborted.
+    // `struct rseq_cs`: version and flags, start address, length, abort address.
     let mut sequence = [0; 32];
     memory::read(tid, u64::from_ne_bytes(place), &mut sequence)?;
     let word = |at: usize| {

@@ -1,8 +1,8 @@
-//! `O_PATH` descriptors that a guest has received in a message.
+//! `O_PATH` descriptors that a guest receives in a message.
 //!
-//! Nobody can put such a descriptor into another process (`SECCOMP_IOCTL_NOTIF_ADDFD` refuses it). So what stands under its number when the
-//! receiving call ends is a socket in which it waits, and before the call returns the thread makes a few more: it receives what is in
-//! the socket, puts that into the socket's place, and closes the spare number.
+//! `SECCOMP_IOCTL_NOTIF_ADDFD` refuses such descriptors. The guest therefore gets a carrier socket with the
+//! descriptor queued in it. Before the receive returns, the tracer injects calls that receive the descriptor,
+//! duplicate it over the socket, and close the temporary descriptor.
 
 use std::io;
 
@@ -14,33 +14,33 @@ use crate::sys::memory;
 use crate::sys::ptrace::{self, Registers};
 use crate::sys::seccomp::Answer;
 
-/// What a thread has received, as far as something is left to be done with it.
+/// The setup that the tracer must still do for descriptors that a thread has received.
 #[derive(Debug)]
 pub struct Received {
-    /// Numbers under which it has sockets with descriptors.
+    /// Descriptor numbers of carrier sockets, each holding an `O_PATH` descriptor.
     pub sockets: Vec<u32>,
-    /// What takes their places is closed on `execve`.
+    /// Whether the extracted descriptors are close-on-exec.
     pub cloexec: bool,
-    /// There are files whose offset is home's.
+    /// Whether any received file has its offset at home, so that `lseek` must be traced.
     pub seekable: bool,
 }
 
 impl Received {
-    /// Whether nothing is left to be done.
+    /// Returns whether the received descriptors need no further setup.
     pub fn is_complete(&self) -> bool {
         self.sockets.is_empty() && !self.seekable
     }
 }
 
-/// A thread taking its descriptors, at the end of the call by which it has received them.
+/// State of a thread that extracts `O_PATH` descriptors from carrier sockets after a receive.
 #[derive(Debug)]
 pub(super) struct Taking {
-    /// What it goes on with.
+    /// The registers with which the thread resumes.
     registers: Registers,
     blocked: u64,
     received: Received,
     step: Step,
-    /// The step's call has begun.
+    /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
 
@@ -51,7 +51,7 @@ enum Step {
     Close { spare: u32 },
 }
 
-/// A `struct msghdr`, what it points to, and where in a thread's memory it lies: below its stack.
+/// Address of scratch space below a thread's stack, for a `struct msghdr` and its buffers.
 #[derive(Debug, Clone, Copy)]
 struct Room(u64);
 
@@ -86,9 +86,9 @@ impl Room {
         memory::write(tid, self.0, &bytes)
     }
 
-    /// The number of the descriptor that has come.
+    /// Returns the descriptor number that the injected `recvmsg` received.
     fn received(self, tid: i32) -> Option<u32> {
-        // `msg_controllen`, and the whole of a `struct cmsghdr` with one number.
+        // `msg_controllen` must cover a `struct cmsghdr` with one descriptor.
         let (mut length, mut number) = ([0; 8], [0; 4]);
         memory::read(tid, self.0 + 40, &mut length).ok()?;
         memory::read(tid, self.0 + Self::CONTROL + 16, &mut number).ok()?;
@@ -97,7 +97,8 @@ impl Room {
 }
 
 impl Tracer {
-    /// A thread's receiving call is to end, and the thread then takes its descriptors out of sockets, and installs a filter for seeks.
+    /// Answers a receive call, and arranges for the thread to extract its `O_PATH` descriptors and install
+    /// the `lseek` filter.
     pub(super) fn answer_received(&mut self, received: Received, answer: &Answered) {
         if received.seekable {
             self.watch(answer.tid, Watch::Seeks);
@@ -116,7 +117,8 @@ impl Tracer {
         }
     }
 
-    /// Has a thread, at the end of its receiving call, take its descriptors. False: it has none to take, or cannot.
+    /// Starts extracting `O_PATH` descriptors in a thread stopped after a receive. Returns false if there are
+    /// none or injection fails.
     pub(super) fn take_descriptors(&mut self, tid: i32) -> bool {
         let Some(mut received) = self.threads.get_mut(&tid).and_then(|thread| thread.takes.take()) else {
             return false;
@@ -133,7 +135,7 @@ impl Tracer {
                 step: Step::Receive { socket },
                 begun: false,
             };
-            // No handler may run before it has them.
+            // No signal handler may run before the descriptors are in place.
             ptrace::set_blocked(tid, u64::MAX)?;
             self.make_taking_step(tid, taking)
                 .inspect_err(|_| drop(ptrace::set_blocked(tid, blocked)))
@@ -144,7 +146,7 @@ impl Tracer {
         begun.is_ok()
     }
 
-    /// Has the thread make a step's call.
+    /// Injects the system call for the current step of a descriptor extraction.
     fn make_taking_step(&mut self, tid: i32, taking: Taking) -> io::Result<()> {
         let room = Room::of(&taking.registers);
         let cloexec = if taking.received.cloexec {
@@ -180,7 +182,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// A step's call begins or has ended.
+    /// Handles the entry or exit stop of a call injected to extract a descriptor.
     pub(super) fn taken(&mut self, tid: i32, mut taking: Box<Taking>) {
         if !taking.begun {
             taking.begun = true;
@@ -191,12 +193,12 @@ impl Tracer {
         }
         let succeeded = ptrace::registers(tid).is_ok_and(|registers| registers.rax as i64 >= 0);
         let next = match taking.step {
-            // What does not come (the number of descriptors is limited) leaves the socket.
+            // If nothing was received (the descriptor table may be full), the carrier socket stays in place.
             Step::Receive { socket } => succeeded
                 .then(|| Room::of(&taking.registers).received(tid))
                 .flatten()
                 .map(|spare| Step::Place { socket, spare }),
-            // However it went, the spare number goes.
+            // Close the temporary descriptor even if `dup3` failed.
             Step::Place { spare, .. } => Some(Step::Close { spare }),
             Step::Close { .. } => None,
         };

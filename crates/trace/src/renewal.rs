@@ -1,5 +1,5 @@
-//! The tracer's part in a move with pre-copy: the kernel tracks the pages that the guest writes, and the process that was made on the
-//! target becomes the guest.
+//! The tracer's part in pre-copy migration: starts dirty page tracking on the source, and turns the process
+//! prepared on the target into the guest.
 
 use afield_image::{Image, Restore, ThreadId, Tracking};
 use zerocopy::IntoBytes;
@@ -8,25 +8,25 @@ use super::Tracer;
 use crate::sys::memory;
 use crate::sys::sockets::PASSED_MAX;
 
-/// What a process that was made ahead of its guest gets besides memory.
+/// The state other than memory that a pre-copy target process needs to become the guest.
 #[derive(Debug)]
 pub struct Renewal {
-    /// Number of the channel on which descriptors wait.
+    /// Descriptor number of the socket on which the guest's descriptors are queued.
     pub channel: u32,
-    /// How many; their numbers begin with 0.
+    /// Number of queued descriptors, which are numbered from 0.
     pub count: u32,
-    /// Those of them that the guest has not.
+    /// Descriptor numbers that only fill gaps and must be closed.
     pub unused: Vec<u32>,
-    /// Those that are closed on `execve`.
+    /// Descriptors to mark close-on-exec.
     pub closed_on_execve: Vec<u32>,
     /// File mode creation mask.
     pub umask: u32,
-    /// Descriptors of what is mapped, in the image's order.
+    /// Descriptors of the mapped files, in the image's order.
     pub files: Vec<i32>,
 }
 
 impl Tracer {
-    /// Has the kernel note from now on which pages a guest writes. Its threads are all stopped, and it has just been captured.
+    /// Starts dirty page tracking for a guest that has just been captured and is still stopped.
     pub fn track(&mut self, pid: u32, image: &Image) -> Result<Tracking, String> {
         let leader = self.mount.guests.leader_of(pid).ok_or("it has ended")?;
         let id = ThreadId {
@@ -37,7 +37,7 @@ impl Tracer {
         tracking.map_err(|error| error.to_string())
     }
 
-    /// A process that was made ahead of its guest becomes that, but for pages and threads.
+    /// Updates a pre-copy target process to the guest's final state, except for page contents and threads.
     pub fn renew(
         &mut self,
         pid: u32,
@@ -71,9 +71,11 @@ impl Tracer {
     }
 }
 
-/// Has the process take its descriptors, which the kernel gives the lowest numbers that are free: those that they are to have.
+/// Makes the target process receive its descriptors. The kernel assigns the lowest free numbers, which are
+/// the intended ones.
 fn receive(restore: &mut Restore, leader: i32, renewal: &Renewal) -> Result<(), String> {
-    /// Bytes of `struct msghdr`, of it with `struct iovec`, and with the byte that comes, aligned.
+    /// Scratch offsets of the `struct iovec`, the data byte and the control buffer, which follow the `struct
+    /// msghdr`.
     const PLACES: [u64; 3] = [56, 72, 80];
     let failed = |error: std::io::Error| format!("its descriptors: {error}");
     let place = restore.scratch();
@@ -81,7 +83,7 @@ fn receive(restore: &mut Restore, leader: i32, renewal: &Renewal) -> Result<(), 
     let mut first = 0;
     while first < renewal.count {
         let end = renewal.count.min(first + PASSED_MAX as u32);
-        // `struct cmsghdr`, and the numbers.
+        // The expected `struct cmsghdr` and descriptor numbers.
         let kind = [libc::SOL_SOCKET as u32, libc::SCM_RIGHTS as u32];
         let numbers: Vec<u32> = kind.into_iter().chain(first..end).collect();
         let length = (size_of::<u64>() + size_of_val(numbers.as_slice())) as u64;

@@ -1,5 +1,5 @@
-//! Putting right what a call returns, at the stop on its way out: the results of the `stat` family for objects that the
-//! node's kernel cannot show as they are.
+//! Fixes up system call results before they reach the guest, mainly `stat` results for objects that the
+//! node's kernel cannot report correctly.
 
 use afield_abi::syscalls::READLINK_AT_HOME;
 use tracing::debug;
@@ -74,7 +74,7 @@ fn set_device(status: &mut [u8], extended: bool, device: u64) {
     }
 }
 
-/// Where a call of the `stat` family puts its result, and whether it is a `struct statx`.
+/// Returns the result address of a `stat`-family call, and whether the result is a `struct statx`.
 fn result_place(registers: &Registers) -> Option<(u64, bool)> {
     match registers.orig_rax as i64 {
         libc::SYS_stat | libc::SYS_lstat | libc::SYS_fstat => Some((registers.rsi, false)),
@@ -85,7 +85,7 @@ fn result_place(registers: &Registers) -> Option<(u64, bool)> {
 }
 
 impl Tracer {
-    /// Does what is due for a thread that is stopped on its way out of a call.
+    /// Applies any pending restart or result fix-up to a thread stopped after a system call.
     pub(super) fn correct_result(&mut self, tid: i32) {
         self.restart_if_interrupted(tid);
         let Some(correction) = self
@@ -166,9 +166,9 @@ impl Tracer {
     }
 }
 
-/// Puts type and flags into what `statfs` or `fstatfs` has returned.
+/// Overwrites the file system type and flags in a `statfs` or `fstatfs` result.
 fn show_file_system(tid: i32, registers: &Registers, kind: u32, flags: u32) -> std::io::Result<()> {
-    /// Offset in `struct statfs`, which begins with the type.
+    /// Offset of `f_flags` in `struct statfs`, which begins with `f_type`.
     const FLAGS: u64 = 80;
     let is_asked = matches!(registers.orig_rax as i64, libc::SYS_statfs | libc::SYS_fstatfs);
     if !is_asked || registers.rax != 0 {
@@ -178,7 +178,8 @@ fn show_file_system(tid: i32, registers: &Registers, kind: u32, flags: u32) -> s
     memory::write(tid, registers.rsi + FLAGS, &u64::from(flags).to_ne_bytes())
 }
 
-/// Has a thread that has read a link read it once more, by a call that comes out of the notify door.
+/// Restores the buffer of a finished `readlink`, and repeats the call under a pseudo number that goes to the
+/// syscall supervisor.
 fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Result<()> {
     let Some(number) = link_at_home(registers.orig_rax) else {
         return Ok(());
@@ -205,10 +206,10 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
     )
 }
 
-/// Makes `shown` (a `struct statx` if `extended`, else a `struct stat`) say what home's `struct stat` says. `here`: the number that its
-/// file system has here, if that is not the one shown.
+/// Overwrites `shown` (a `struct statx` if `extended`, else a `struct stat`) with home's `struct stat`.
+/// `here` is the file system's device number on the node, if it differs from the number in `shown`.
 fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
-    // Files and devices are also reached by path, where the file system is one of the world's.
+    // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];
     let device = match by_path.contains(&(half(truth, stat::MODE) & libc::S_IFMT)) {
         true => here,

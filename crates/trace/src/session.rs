@@ -1,45 +1,47 @@
-//! What the tracer needs of the session around it.
+//! The interface that the tracer requires from its session.
 
 use std::fmt::Debug;
 
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 
-/// The session, as far as the tracer needs it. Calls are named by the ids that the register of guests has for them.
+/// The session operations that the tracer uses. Calls are identified by the ids stored in the guest registry.
 pub trait Session: Debug + Send + Sync {
-    /// A signal has come from home for a guest. False if the guest has had it already.
+    /// Records a signal from home for a guest. Returns false if the guest has already received it.
     fn hear_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
 
-    /// Kills a guest, if it is there: it goes on by no answer that comes after this.
+    /// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
     fn kill(&self, pid: u32) -> bool;
 
-    /// A guest has made another one: its child, with this signal for its end, or its sibling.
+    /// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that
+    /// is `None`.
     fn born(&self, maker: u32, pid: u32, exit_signal: Option<i32>);
 
-    /// A guest has ended: home is told, and then its parent.
+    /// Reports a guest's exit to home and then to its parent.
     fn ended(&self, pid: u32, status: i32, usage: Usage);
 
-    /// A process has ended of whose end nobody is told.
+    /// Removes an exited process without reporting its exit.
     fn forget(&self, pid: u32);
 
-    /// Whether a thread waits in the session's hands, and does nothing here when it is answered.
+    /// Returns whether a thread is blocked in a call that the session holds and that has no node-local effect
+    /// when answered.
     fn waits(&self, tid: i32) -> bool;
 
-    /// Interrupts a call at home, because a signal wants its thread.
+    /// Interrupts a forwarded call because its thread has a signal.
     fn cancel_call(&self, id: u64);
 
-    /// The same for the call of a thread that is to stop.
+    /// Interrupts a thread's forwarded call so that the thread can be stopped.
     fn cancel_call_of(&self, tid: i32);
 
-    /// The thread of a call is gone.
+    /// Discards a forwarded call whose thread has exited.
     fn abandon_call(&self, id: u64);
 
-    /// A process is being killed.
+    /// Discards all pending calls of a process that is being killed.
     fn abandon_calls_of(&self, pid: u32);
 
-    /// Threads that wait at home while their process has a timer of its own.
+    /// Returns the threads that are blocked at home while their process has a timer.
     fn threads_under_timer(&self) -> Vec<i32>;
 
-    /// How many calls wait for home.
+    /// Returns the number of calls that await a reply from home.
     fn call_count(&self) -> usize;
 }

@@ -1,29 +1,30 @@
-//! The true siginfo of signals on their way to guests.
+//! Stores the real siginfos of signals that are pending for guests.
 //!
-//! The kernel lets nobody send another's siginfo. A signal from home is therefore queued under a mark, and whatever shows it
-//! to the guest (its delivery, a wait for it, a read of a signal descriptor) puts the true one in the mark's place.
+//! The kernel does not let a process forge another sender's siginfo. A signal from home is therefore queued
+//! with a placeholder, which is replaced wherever the guest can see it: on delivery, in `sigtimedwait`, and
+//! in a signalfd read.
 //!
-//! A process that makes a signal descriptor gets one more filter, by which its reads stop in the tracer.
+//! A process that creates a signalfd gets an additional filter that stops its reads in the tracer.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::sys::signals::{INFO_BYTES, info};
 
-/// Values of queued signals that stand for a siginfo which is kept here carry this; the rest is its key.
+/// Tag in the upper half of a placeholder's signal value. The lower half is the key of the stored siginfo.
 const MARK: u64 = 0xaf1e_1d00 << 32;
 
-/// First real-time signal, as the kernel counts.
+/// The kernel's first real-time signal number.
 const FIRST_REAL_TIME: i32 = 32;
 
-/// Most siginfos kept of one standard signal for one process, of which the kernel has at most one pending: the first since
-/// one was last seen. Where the process has dropped that one unseen, it is a later one.
+/// Maximum number of siginfos stored per process for one standard signal. The kernel keeps at most one
+/// pending: normally the first since the last delivery, or a later one if the process discarded that.
 const STANDARD_MAX: usize = 8;
 
-/// Most siginfos kept for one process; the kernel's own limit on queued signals is lower.
+/// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
 const SIGINFOS_MAX: usize = 1 << 16;
 
-/// What signals from home really say.
+/// The real siginfos of signals from home that are pending with placeholders.
 #[derive(Debug, Default)]
 pub struct SignalInfos {
     kept: Mutex<Kept>,
@@ -31,7 +32,7 @@ pub struct SignalInfos {
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// In the order in which they were sent.
+    /// Each process's stored siginfos, in sending order.
     processes: HashMap<u32, VecDeque<SignalInfo>>,
     last_key: u32,
 }
@@ -48,7 +49,7 @@ impl SignalInfos {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a siginfo and gives the value to send in its place.
+    /// Stores a siginfo and returns the placeholder value to send with the signal.
     pub(super) fn keep(&self, pid: u32, signal: i32, siginfo: &[u8; INFO_BYTES]) -> u64 {
         let mut kept = self.lock();
         kept.last_key = kept.last_key.wrapping_add(1);
@@ -59,7 +60,7 @@ impl SignalInfos {
                 .iter()
                 .enumerate()
                 .filter(|(_, info)| info.signal == signal);
-            // From the middle: the pending one is the first, or one of the last.
+            // Evict from the middle: the pending signal is either the first or among the latest.
             if same.clone().count() >= STANDARD_MAX
                 && let Some((index, _)) = same.nth(STANDARD_MAX / 2)
             {
@@ -77,14 +78,15 @@ impl SignalInfos {
         MARK | u64::from(key)
     }
 
-    /// The signal under this value could not be sent.
+    /// Discards the siginfo stored under `value` because its signal could not be sent.
     pub(super) fn drop_unsent(&self, pid: u32, value: u64) {
         if let Some(siginfos) = self.lock().processes.get_mut(&pid) {
             siginfos.retain(|info| info.key != value as u32);
         }
     }
 
-    /// The true siginfo of one that a guest is about to see; `None` if it is true itself.
+    /// Removes and returns the real siginfo for the placeholder `shown`. Returns `None` if `shown` is not a
+    /// placeholder.
     pub(super) fn take(&self, pid: u32, shown: &[u8; INFO_BYTES]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown)?;
         let mut kept = self.lock();
@@ -92,7 +94,7 @@ impl SignalInfos {
         let index = siginfos.iter().position(|info| info.key == key)?;
         let info = siginfos.remove(index)?;
         if info.signal < FIRST_REAL_TIME {
-            // Those before it the kernel has dropped.
+            // The kernel has discarded earlier instances of this signal.
             let mut position = 0;
             siginfos.retain(|other| {
                 position += 1;
@@ -102,7 +104,8 @@ impl SignalInfos {
         Some(info.siginfo)
     }
 
-    /// The same of one that had to be sent without a mark: the first of its kind.
+    /// Removes and returns the oldest siginfo for `signal`, for a signal that had to be sent without a
+    /// placeholder.
     pub(super) fn take_unmarked(&self, pid: u32, signal: i32) -> Option<[u8; INFO_BYTES]> {
         let mut kept = self.lock();
         let siginfos = kept.processes.get_mut(&pid)?;
@@ -110,7 +113,7 @@ impl SignalInfos {
         siginfos.remove(index).map(|info| info.siginfo)
     }
 
-    /// The same of one that stays pending.
+    /// Returns the real siginfo for the placeholder `shown` without removing it.
     pub(super) fn look(&self, pid: u32, shown: &[u8]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown.first_chunk()?)?;
         let kept = self.lock();
@@ -128,13 +131,14 @@ impl SignalInfos {
             .any(|info| info.signal == signal)
     }
 
-    /// A process has ended.
+    /// Discards the stored siginfos of an exited process.
     pub(super) fn forget(&self, pid: u32) {
         self.lock().processes.remove(&pid);
     }
 }
 
-/// Whether a process outside the world has sent a signal, and not for home. Only the session signals single threads, in the kernel's place.
+/// Returns whether a signal came from a process outside the sandbox and was not relayed from home.
+/// Thread-directed signals are excluded: only the session sends those, on the kernel's behalf.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()
@@ -144,12 +148,12 @@ fn word_in(shown: &[u8; INFO_BYTES], at: usize) -> i32 {
     i32::from_ne_bytes([shown[at], shown[at + 1], shown[at + 2], shown[at + 3]])
 }
 
-/// The key of the siginfo for which another one stands.
+/// Returns the key of the stored siginfo if `shown` is a placeholder.
 fn key_in(shown: &[u8; INFO_BYTES]) -> Option<u32> {
     let value = (info::VALUE..info::VALUE + 8)
         .rev()
         .fold(0u64, |value, at| value << 8 | u64::from(shown[at]));
-    // Nobody in the world can send with pid 0, but to deceive themselves.
+    // A guest could forge pid 0, but would only deceive itself.
     let is_marked = word_in(shown, info::CODE) == libc::SI_QUEUE
         && word_in(shown, info::PID) == 0
         && value & !0xffff_ffff == MARK;
@@ -177,7 +181,7 @@ mod tests {
         assert_eq!(siginfos.take(8, &shown), None);
         assert_eq!(siginfos.take(7, &shown), Some(siginfo(libc::SIGUSR1, 0)));
         assert_eq!(siginfos.take(7, &shown), None);
-        // The process has ignored it for a while: a later one is pending.
+        // The process ignored the signal for a while, so a later instance is pending.
         let shown = queued_info(libc::SIGUSR1, values[99]);
         assert_eq!(siginfos.take(7, &shown), Some(siginfo(libc::SIGUSR1, 99)));
         assert!(siginfos.lock().processes[&7].is_empty());
@@ -193,7 +197,7 @@ mod tests {
             let shown = queued_info(40, *value);
             assert_eq!(siginfos.take(7, &shown), Some(siginfo(40, number as u8)));
         }
-        // Signals of guests are their own.
+        // Signals sent by guests keep their own siginfo.
         assert_eq!(siginfos.take(7, &queued_info(40, 12)), None);
         siginfos.keep(7, 40, &siginfo(40, 1));
         siginfos.forget(7);

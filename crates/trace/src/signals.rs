@@ -1,23 +1,26 @@
-//! Signals on their way to guests.
+//! Signal delivery to guests.
 //!
-//! Signals from home arrive with their siginfo ahead of every reply that home sends later. The link's reader itself makes the signal pending,
-//! so it is pending before any later reply reaches the guest. Signals between guests are the node kernel's own, except those that stop,
-//! continue or end a process.
+//! A signal from home arrives with its siginfo before any reply that home sends later. The link reader queues
+//! the signal itself, so it is pending before such a reply reaches the guest. The node's kernel delivers
+//! signals between guests directly, except those that stop, continue or kill a process.
 //!
-//! Signals that the guest ignores are dropped here: the kernel drops them only for untraced processes, and would interrupt calls for them. Where
-//! another guest has sent one, the call that it has ended is made again.
+//! Signals that the guest ignores are dropped here, because the kernel drops them only for untraced processes
+//! and would otherwise interrupt calls. If another guest sends an ignored signal, the interrupted call is
+//! restarted.
 //!
-//! When a signal reaches a thread that waits in a forwarded call, the tracer checks whether it would interrupt the call. If so, the call is
-//! cancelled at home (`Cancel`), and its outcome comes back: a result if there was one, else `EINTR`. The tracer interrupts the thread before
-//! the notification is answered with `-ERESTARTSYS`, so the node's kernel runs the handler and restarts or fails the call as natively.
-//! Operations on home objects wait in FUSE, where a server may not answer `-ERESTARTSYS`: it answers `-EINTR`, which the tracer turns into
-//! `-ERESTARTSYS` at the stop that the signal causes anyway.
+//! When a signal reaches a thread blocked in a forwarded call, the tracer checks whether it would interrupt
+//! the call. If so, the call is cancelled at home (`Cancel`), which replies with the result if the call
+//! completed, or else `EINTR`. The tracer interrupts the thread before answering the notification with
+//! `-ERESTARTSYS`, so the node's kernel runs the handler and restarts or fails the call as it would natively.
+//! Operations on home objects block in FUSE, where a server cannot reply `-ERESTARTSYS`. It replies `-EINTR`,
+//! which the tracer turns into `-ERESTARTSYS` at the stop that the signal causes anyway.
 //!
-//! The kernel tells nobody when a timer of the guest's own becomes pending for a thread that waits in a notification. Threads that wait at home
-//! while their process has an armed timer, or has been signalled by another guest, are checked every few milliseconds.
+//! No event reports that a guest's own timer signal has become pending for a thread blocked on a
+//! notification. Threads blocked at home are therefore polled every few milliseconds if their process has an
+//! armed timer or has been signalled by another guest.
 //!
-//! A signal can arrive before the guest it is for, because the deputy exists first. The tracer keeps such signals, holds and ends for a child
-//! that the node's kernel is still making.
+//! A signal can arrive before its guest exists, because the deputy is created first. The tracer buffers
+//! signals, stop requests and kill requests for a child that the node's kernel is still creating.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
@@ -34,23 +37,25 @@ use crate::sys::signals::{self, State, bit};
 use afield_guests::descriptors::{Call, call_now, look_up};
 use afield_mount::session;
 
-/// How often threads that wait at home are looked at while their process has a timer of its own armed: the kernel tells
-/// nobody when the timer's signal becomes pending for a thread that waits in a notification.
+/// Polling interval for threads blocked at home while their process has an armed timer. No event reports a
+/// signal that becomes pending during a seccomp notification.
 const TIMER_POLL: Duration = Duration::from_millis(5);
 
 const ERESTARTSYS: i64 = 512;
 const ERESTARTNOINTR: i64 = 513;
 
 impl Handle {
-    /// A signal arrived at the deputy. Runs on the link's reader, so that the signal is pending before any reply that home
-    /// sent after it is given to the guest. `is_new`: whether the guest has not had it already.
+    /// Delivers a signal that the deputy received. Runs on the link reader, so that the signal is pending
+    /// before any later reply reaches the guest. `is_new` returns false if the guest has already received the
+    /// signal.
     pub fn deliver(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) {
         if self.make_pending(pid, siginfo, is_new) {
             self.report_pending(pid, siginfo);
         }
     }
 
-    /// False if the signal is dropped, or has to wait for its guest.
+    /// Queues a signal from home for a guest. Returns false if it was dropped, or deferred until the guest
+    /// has started.
     fn make_pending(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) -> bool {
         let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
         if !(1..=64).contains(&signal) || signal == libc::SIGKILL || signal == libc::SIGSTOP {
@@ -58,7 +63,7 @@ impl Handle {
         }
         let leader = match self.mount.guests.lock().process(pid) {
             Some(process) if process.executed => process.leader,
-            // Not yet there, or not yet a guest; or gone, as the tracer knows.
+            // The guest does not exist yet, has not started, or has exited; the tracer knows which.
             _ => {
                 let info = Box::new(*siginfo);
                 self.give(Order::EarlySignal { pid, info });
@@ -75,7 +80,7 @@ impl Handle {
         }
     }
 
-    /// Sends a guest a signal as home would.
+    /// Sends a guest a signal as if it came from home.
     pub fn signal(&self, pid: u32, siginfo: &[u8; 128]) {
         let leader = self.mount.guests.leader_of(pid);
         if let Some(leader) = leader
@@ -96,45 +101,48 @@ impl Handle {
         let value = self.siginfos.keep(pid, signal, siginfo);
         let mark = signals::queued_info(signal, value);
         let code = i32::from_ne_bytes([siginfo[8], siginfo[9], siginfo[10], siginfo[11]]);
-        // At home the process's only thread that can be signalled by itself stands for the first one here.
+        // The deputy's only addressable thread corresponds to the guest's main thread.
         let sent = match code {
             libc::SI_TKILL => signals::queue_to_thread(leader, leader, signal, &mark),
             _ => signals::queue(leader, signal, &mark),
         };
-        // The kernel has no room for siginfos: it has some for the signal alone.
+        // If the siginfo queue is full, the bare signal can still be sent.
         sent.or_else(|_| signals::kill(leader, signal))
             .inspect_err(|error| debug!("signal {signal} to {pid}: {error}"))
             .is_ok()
     }
 }
 
-/// Whether the kernel would drop a signal at once, which it does not where somebody traces: there the signal would end calls
-/// that nothing natively ends.
+/// Returns whether the kernel would discard a signal immediately if the process were untraced. In a traced
+/// process, the signal would interrupt calls that it does not interrupt natively.
 fn is_dropped(leader: i32, signal: i32) -> bool {
-    // These also take back those of the other kind that are pending.
+    // `SIGCONT` and stop signals also discard each other when pending, even if ignored.
     if signal == libc::SIGCONT || bit(signal) & signals::STOPS != 0 {
         return false;
     }
     let drops = || State::of(leader).is_ok_and(|state| state.drops(signal));
-    // What it waits for is blocked but while it waits.
+    // `sigtimedwait` unblocks the awaited signals while it waits.
     drops() && !awaits_signals(leader) && drops() && !awaits_signals(leader)
 }
 
-/// How long a look at what a process does may take.
+/// Timeout for reading a process's `/proc/PID/syscall`.
 const LOOK_MAX: Duration = Duration::from_millis(20);
 
-/// Most threads that read it. All but one are blocked by an `execve`, and end after it.
+/// Maximum number of helper threads that read `/proc/PID/syscall`. All but one are blocked by an `execve` and
+/// exit after it.
 const LOOKERS_MAX: usize = 5;
 
-/// A process to look at, and whom to tell whether it waits for signals.
+/// A process to inspect, and the channel for reporting whether it is in `sigtimedwait`.
 type Look = (i32, Sender<bool>);
 
 static LOOKER: Mutex<Option<Sender<Look>>> = Mutex::new(None);
 static LOOKERS: AtomicUsize = AtomicUsize::new(0);
 
-/// Whether a process waits for signals (`sigwait`). `/proc/PID/syscall` cannot be read while the process is in `execve`, and `execve` closes files, which may
-/// wait for an answer from home that the caller has to deliver. So another thread reads it, within a time limit: a process for which that is too short is in
-/// `execve`, and waits for no signal.
+/// Returns whether a process is blocked in `sigtimedwait`.
+///
+/// Reading `/proc/PID/syscall` blocks during `execve`, and `execve` closes files, which may need a reply from
+/// home that the calling thread must deliver. A helper thread therefore does the read. A timeout means that
+/// the process is in `execve` and not waiting for signals.
 fn awaits_signals(leader: i32) -> bool {
     let mut looker = LOOKER.lock().unwrap_or_else(PoisonError::into_inner);
     if looker.is_none() {
@@ -162,7 +170,7 @@ fn start_looker() -> Option<Sender<Look>> {
                 Call::Waits(Some(call)) => call.number as i64 == libc::SYS_rt_sigtimedwait,
                 _ => false,
             };
-            // Whoever has asked may have given up.
+            // The requester may have timed out.
             let _ = tell.send(waits);
         }
         LOOKERS.fetch_sub(1, Ordering::Relaxed);
@@ -178,8 +186,8 @@ fn start_looker() -> Option<Sender<Look>> {
     }
 }
 
-/// A signal that comes before the door has received a notification ends the call with `-ERESTARTSYS`, whatever call it is. One that no signal interrupts natively is
-/// made again after the handler.
+/// Forces a restart after the handler for calls that signals never interrupt natively. Any intercepted call
+/// fails with `-ERESTARTSYS` if a signal arrives before the supervisor has received its notification.
 fn call_again(tid: i32) {
     let changed = ptrace::registers(tid).and_then(|mut registers| {
         if registers.rax as i64 == -ERESTARTSYS && registers.orig_rax as i64 >= 0 && !may_end(tid, &registers)
@@ -194,7 +202,8 @@ fn call_again(tid: i32) {
     }
 }
 
-/// Whether a handler natively ends the call that a thread is in: one that waits, unless its socket says that it must not.
+/// Returns whether a signal handler would natively interrupt a thread's current call: a blocking call, unless
+/// its socket is non-blocking.
 fn may_end(tid: i32, registers: &Registers) -> bool {
     let Registers {
         rdi,
@@ -226,8 +235,8 @@ fn may_end(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a signal that the tracer has kept, and notes it at once. An order would queue behind home's answer to a later fork of the guest,
-    /// and that child would miss a signal to its group.
+    /// Delivers a buffered signal and records it immediately. An order would queue behind home's reply to a
+    /// later fork, and that child would miss a group signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.hear_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -235,14 +244,14 @@ impl Tracer {
         }
     }
 
-    /// A signal from home is pending for a guest.
+    /// Records that a signal from home is pending for a guest, and interrupts a forwarded call if necessary.
     pub(super) fn signalled(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
         self.lately.note(pid, siginfo, Instant::now());
         self.interrupt_waiting(pid, signal);
     }
 
-    /// A signal came before the guest executed its program, or was there at all.
+    /// Buffers a signal that arrived before the guest existed or had executed its program.
     pub(super) fn early_signal(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let waiting = match self.processes.get_mut(&pid) {
             Some(process) if !process.executed => process,
@@ -257,7 +266,7 @@ impl Tracer {
         }
     }
 
-    /// Interrupts the forwarded call of the thread that the kernel gives a new signal to, if that thread waits in one.
+    /// Interrupts the forwarded call, if any, of the thread that the kernel selects for a new signal.
     pub(super) fn interrupt_waiting(&mut self, pid: u32, signal: i32) {
         let threads: Vec<(i32, Option<u64>)> = {
             let register = self.mount.guests.lock();
@@ -280,7 +289,7 @@ impl Tracer {
             if let (Some(call), true) = (call, state.interrupting(bit(signal)) != 0) {
                 self.session.cancel_call(call);
             }
-            // A thread that does not wait at home takes the signal by itself.
+            // A thread that is not blocked at home receives the signal without help.
             return;
         }
     }
@@ -299,7 +308,7 @@ impl Tracer {
         }
     }
 
-    /// How long the tracer may sleep.
+    /// Returns how long the tracer may sleep before it must poll; `None` means indefinitely.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let frozen = self.frozen.then_some(super::hold::FROZEN_LOOK);
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);
@@ -307,14 +316,14 @@ impl Tracer {
         frozen.into_iter().chain(timer).chain(still).min()
     }
 
-    /// Looks at threads whose call a timer of their own process may have to interrupt.
+    /// Interrupts forwarded calls whose thread has a pending timer signal.
     pub(super) fn check_timers(&mut self) {
         for tid in self.session.threads_under_timer() {
             self.look_for_interruption(tid);
         }
     }
 
-    /// A signal is about to be delivered.
+    /// Handles a signal-delivery stop.
     pub(super) fn signal_stop(&mut self, tid: i32, signal: i32) {
         self.end_rest(tid);
         self.correct_result(tid);
@@ -337,7 +346,7 @@ impl Tracer {
         }
         self.give_true_info(tid, pid);
         if signal != libc::SIGCONT && State::of(tid).is_ok_and(|state| state.drops(signal)) {
-            // Another guest has sent what nobody hears. The kernel stops the thread for it only because it is traced.
+            // Another guest sent an ignored signal. The thread stopped for it only because it is traced.
             self.disturb(tid);
             return self.go_on(tid, Resume::Run(0));
         }
@@ -347,7 +356,8 @@ impl Tracer {
         }
     }
 
-    /// Whether a signal is one of the node's own processes: a batch system or service manager that ends a node signals its guests as well, which are to move away.
+    /// Returns whether a signal came from a non-guest process on the node. A batch system or service manager
+    /// that stops a node also signals its guests, which must survive to migrate away.
     fn is_nodes_own(&self, tid: i32, pid: u32, signal: i32) -> bool {
         if !ptrace::signal_info(tid).is_ok_and(|shown| siginfo::is_from_outside(&shown)) {
             return false;
@@ -365,7 +375,7 @@ impl Tracer {
         signal == libc::SIGSTOP || State::of(tid).is_ok_and(|state| state.is_default(signal))
     }
 
-    /// Replaces the siginfo of a signal that stands for one from home.
+    /// Replaces the placeholder siginfo of the signal being delivered with the real siginfo from home.
     fn give_true_info(&mut self, tid: i32, pid: u32) {
         let Ok(shown) = ptrace::signal_info(tid) else {
             return;
@@ -377,7 +387,7 @@ impl Tracer {
         }
     }
 
-    /// A thread is about to wait for a signal: what it gets has to be looked at.
+    /// Handles the seccomp stop of `rt_sigtimedwait`, arranging an exit stop to fix up the siginfo.
     pub(super) fn signal_wait(&mut self, tid: i32, place: u64) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.within = Some(Within::SignalWait(place));
@@ -385,7 +395,7 @@ impl Tracer {
         self.go_on(tid, Resume::ToCallEnd);
     }
 
-    /// The wait has ended.
+    /// Replaces a placeholder siginfo returned by `rt_sigtimedwait` with the real siginfo.
     pub(super) fn signal_wait_ended(&mut self, tid: i32, pid: u32, place: u64) {
         let mut shown = [0; 128];
         let signalled = ptrace::registers(tid).is_ok_and(|registers| registers.rax as i64 > 0);
@@ -399,7 +409,7 @@ impl Tracer {
         }
     }
 
-    /// Turns the `EINTR` that the file door had to give into the restart that the call would have had.
+    /// Turns the `EINTR` that the FUSE server had to return into the native `ERESTARTSYS`.
     pub(super) fn restart_if_interrupted(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

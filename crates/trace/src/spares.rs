@@ -1,7 +1,7 @@
-//! Pids of deputies that home has ready for the next children of guests: a fork takes one without asking.
+//! Pids of spare deputies, which home forks in advance so that a guest's fork needs no round trip.
 //!
-//! Who may have one, and when home makes them, is written at home's side (`home::agent::spares`). The link's reader notes them itself, since a guest that home
-//! has answered must not use one that home has ended before.
+//! `home::agent::spares` describes which guests get spares and when. The link reader updates the list itself,
+//! so that a guest that receives a reply cannot use a spare that home discarded before sending it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use super::{Handle, Order, Tracer};
 
-/// Most that are noted for one guest. Home makes a few.
+/// Maximum number of spare deputies recorded per guest. Home creates only a few.
 const EACH_MAX: usize = 64;
 
-/// By guest, or by spare, oldest first.
+/// Pids of pre-forked deputies, oldest first, keyed by the parent guest or parent spare.
 #[derive(Debug, Default)]
 pub(super) struct Spares(Mutex<HashMap<u32, VecDeque<u32>>>);
 
@@ -29,12 +29,12 @@ impl Spares {
         }
     }
 
-    /// Takes the oldest.
+    /// Removes and returns the oldest spare deputy of `parent`.
     fn take(&self, parent: u32) -> Option<u32> {
         self.lock().get_mut(&parent)?.pop_front()
     }
 
-    /// Takes all, and forgets theirs.
+    /// Removes and returns all spare deputies of `parent`, and forgets their descendants.
     fn take_all(&self, parent: u32) -> Vec<u32> {
         let mut known = self.lock();
         let all: Vec<u32> = known.remove(&parent).into_iter().flatten().collect();
@@ -47,17 +47,18 @@ impl Spares {
 }
 
 impl Handle {
-    /// Home has a deputy ready for the next child of a guest, or of such a deputy's.
+    /// Records a deputy that home has pre-forked for the next child of `parent`, which is a guest or another
+    /// spare.
     pub fn add_spare(&self, parent: u32, pid: u32) {
         self.spares.add(parent, pid);
     }
 
-    /// They are gone.
+    /// Forgets the spare deputies of `parent`, which home has discarded.
     pub fn forget_spares(&self, parent: u32) {
         self.spares.take_all(parent);
     }
 
-    /// Home wants back what is not used.
+    /// Returns the unused spare deputies of `parent` at home's request.
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {
@@ -67,7 +68,8 @@ impl Handle {
 }
 
 impl Tracer {
-    /// The pid for a child that a guest of one thread is about to make, if home has said one. Home is told that it is used.
+    /// Claims a spare deputy for a single-threaded guest's fork, if one is available, and notifies home.
+    /// Returns its pid.
     pub(super) fn take_spare(&mut self, parent: u32) -> Option<u32> {
         let child = self.handle.spares.take(parent)?;
         self.settling.insert(child, Instant::now());
@@ -75,7 +77,8 @@ impl Tracer {
         Some(child)
     }
 
-    /// Home's kernel has the child in its parent's group now. What has come for the group before, the child gets from here.
+    /// Handles home's confirmation that a child is in its parent's process group, and delivers the group
+    /// signals that the child missed.
     pub(super) fn settled(&mut self, parent: u32, child: u32) {
         let Some(since) = self.settling.remove(&child) else {
             return;
@@ -85,7 +88,7 @@ impl Tracer {
         }
     }
 
-    /// Gives these back.
+    /// Asks home to discard the given spare deputies.
     pub(super) fn give_back(&mut self, parent: u32, pids: &[u32]) {
         for pid in pids {
             self.unfork(parent, *pid);
@@ -104,7 +107,7 @@ mod tests {
             spares.add(parent, pid);
         }
         assert_eq!(spares.take(1), Some(10));
-        // Those of one that is used stay; those of one that is not go with it.
+        // A used spare keeps its own spares; an unused spare's are removed with it.
         assert_eq!(spares.take_all(1), [11]);
         assert_eq!([1, 11, 21].map(|parent| spares.take(parent)), [None; 3]);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Who wants to know how the start of a guest goes.
+//! Reports the result of starting a guest to the party that requested it.
 
 use std::collections::HashMap;
 use std::sync::mpsc::Sender;
@@ -10,12 +10,12 @@ use tracing::debug;
 
 use super::Handle;
 
-/// Who that is.
+/// The recipient of a guest's start result.
 #[derive(Debug)]
 pub(super) enum Starting {
-    /// Home, of a job.
+    /// Home, which is starting a job.
     Job(Answer<Result<(), SpawnError>>),
-    /// The thread that makes a guest of it that comes from another node.
+    /// The thread that restores a guest migrating to this node.
     Moved(Sender<Result<(), SpawnError>>),
 }
 
@@ -24,7 +24,7 @@ impl Handle {
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells who wants to know how the start of a guest has gone.
+    /// Sends a guest's start result to the registered recipient, if any.
     pub fn started(&self, pid: u32, result: Result<(), SpawnError>) {
         let starting = self.starting().remove(&pid);
         match starting {
@@ -33,28 +33,29 @@ impl Handle {
                     debug!("notifying home: {error}");
                 }
             }
-            // Who waits for it may have given up.
+            // The waiter may have timed out.
             Some(Starting::Moved(waiting)) => drop(waiting.send(result)),
             None => {}
         }
     }
 
-    /// Home wants to know how a guest's start goes.
+    /// Registers home as the recipient of a guest's start result.
     pub fn note_start(&self, pid: u32, answer: Answer<Result<(), SpawnError>>) {
         let earlier = self.starting().insert(pid, Starting::Job(answer));
-        // Home has given the pid to another job. To let go of an answer is to say something, which is not for this thread.
+        // Home has reused the pid for another job. Dropping the old answer writes to the link, which this
+        // thread must not do.
         if earlier.is_some() {
             self.mount.with_memory(Box::new(|_| drop(earlier)));
         }
     }
 
-    /// A thread wants to know how the start of a guest goes that comes from another node.
+    /// Registers a channel for the start result of a guest migrating to this node.
     pub fn note_arrival(&self, pid: u32, waiting: Sender<Result<(), SpawnError>>) {
         self.starting().insert(pid, Starting::Moved(waiting));
     }
 }
 
-/// Somebody has killed a guest before it was one.
+/// Returns the error for a guest that was killed before it executed its program.
 pub fn died() -> SpawnError {
     SpawnError {
         step: "the guest died while it was being prepared".to_owned(),

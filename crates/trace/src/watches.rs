@@ -1,12 +1,15 @@
-//! Calls that the node's kernel executes, but that may be about an object of home's in some processes.
+//! Calls that the node's kernel normally executes, but that may involve a home object in some processes.
 //!
-//! Such a process is given one more filter, by which its calls of that kind stop here. One that is about something of home's is made a call
-//! that comes out of the notify door; all others go on as they are.
+//! Such a process gets an additional seccomp filter that stops these calls in the tracer. A call that
+//! involves a home object is rewritten to a pseudo call for the syscall supervisor; all others continue
+//! unchanged.
 //!
-//! Examples: `lseek` in a process that received a regular file over a socket (the offset is shared with home), and `readlink` in a process
-//! whose working directory is `/proc/PID/fd`. `readlink` itself stays with the node's kernel, because a compiler's driver calls it a thousand
-//! times. A path through `/proc/self/fd` leads through a link that the session serves, which shows it that a `readlink` is on its way to a
-//! descriptor: the tracer stops the thread at the call's end, restores the buffer, and has the call made again under a number that is notified.
+//! Examples are `lseek` in a process that received a regular file over a socket (the offset is shared with
+//! home), and `readlink` in a process whose working directory is `/proc/PID/fd`. `readlink` is not
+//! intercepted by default, because a compiler driver calls it a thousand times. A path through
+//! `/proc/self/fd` crosses a symlink that the session serves, which reveals that a `readlink` targets a
+//! descriptor. The tracer then stops the thread after the call, restores the buffer, and repeats the call
+//! under an intercepted number.
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, nr};
 use tracing::debug;
@@ -18,14 +21,14 @@ use crate::sys::ptrace::{self, Registers};
 use afield_guests::descriptors::look_up;
 use afield_mount::fs::proc::descriptor_of_link;
 
-/// What is watched.
+/// A group of system calls that can be traced on demand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
-    /// `lseek` on files whose offset is home's. The world's filter knows the numbers of those that a job has inherited; a process that
-    /// has received one over a socket has it under any number.
+    /// `lseek` on files whose offset is at home. The sandbox's filter covers a job's inherited descriptor
+    /// numbers, but a file received over a socket can have any number.
     Seeks,
-    /// Links in the working directory, where that is one of `/proc` with descriptors. Where a path leads there, the file door
-    /// sees it.
+    /// `readlink` relative to a working directory in `/proc` that contains descriptor links. The FUSE server
+    /// detects paths that lead there from elsewhere.
     Links,
 }
 
@@ -38,7 +41,7 @@ impl Watch {
     }
 }
 
-/// Which of them a process has.
+/// The on-demand tracing filters that a process has installed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Watches {
     seeks: bool,
@@ -53,13 +56,13 @@ impl Watches {
         }
     }
 
-    /// How many filters these are.
+    /// Returns the number of installed filters.
     pub(super) fn count(self) -> usize {
         usize::from(self.seeks) + usize::from(self.links)
     }
 }
 
-/// The call that a `readlink` becomes if it reads the name of a descriptor.
+/// Returns the pseudo call number that replaces a `readlink` or `readlinkat` of a descriptor link.
 pub(super) fn link_at_home(number: u64) -> Option<u32> {
     match u32::try_from(number).ok()? {
         nr::READLINK => Some(READLINK_AT_HOME),
@@ -69,7 +72,8 @@ pub(super) fn link_at_home(number: u64) -> Option<u32> {
 }
 
 impl Tracer {
-    /// A thread is to install the filter at its next stop, if its process has none and can. True if so.
+    /// Schedules installation of the filter for `watch` at a thread's next stop. Returns false if its process
+    /// already has the filter or cannot install it.
     pub(super) fn watch(&mut self, tid: i32, watch: Watch) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;
@@ -85,12 +89,13 @@ impl Tracer {
         true
     }
 
-    /// A thread of such a process is about to make a call that is watched.
+    /// Handles the seccomp stop of a watched call, redirecting it to the syscall supervisor if it involves a
+    /// home object.
     pub(super) fn watched_call(&mut self, tid: i32, watch: Watch, registers: &Registers) {
         let process = self.threads.get(&tid).map(|thread| thread.pid);
         let Some(pid) = process else { return };
         if let Some(process) = self.processes.get_mut(&pid) {
-            // A child has the filter from its parent.
+            // A child inherits the filter from its parent.
             *process.watches.of(watch) = true;
         }
         let at_home = match watch {
@@ -119,7 +124,7 @@ impl Tracer {
     }
 }
 
-/// Whether the link that a call reads is one in the working directory, and a descriptor's.
+/// Returns whether a `readlink` relative to the working directory names a descriptor link.
 fn names_descriptor(tid: i32, pid: u32, registers: &Registers) -> bool {
     let (directory, path) = match registers.orig_rax as u32 {
         nr::READLINK => (libc::AT_FDCWD as u32, registers.rdi),
