@@ -1,4 +1,5 @@
-// Runs a program as a process with a certain number, if whoever runs this may choose that: `again NUMBER PROGRAM ARGUMENTS...`.
+// Runs a program with a chosen pid, if the caller is privileged to choose one: `again NUMBER PROGRAM
+// ARGUMENTS...`.
 #define _GNU_SOURCE
 #include <linux/sched.h>
 #include <signal.h>

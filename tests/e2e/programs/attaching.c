@@ -1,5 +1,5 @@
-// What leak checks do: a child that shares its parent's memory attaches to each thread of that, reads its registers, and lets it go.
-// The threads wait in different ways, and notice nothing.
+// Mimics a leak checker: a child that shares its parent's memory attaches to each of the parent's threads,
+// reads its registers and detaches. The threads wait in different ways and must not notice.
 #define _GNU_SOURCE
 #include <elf.h>
 #include <errno.h>
@@ -42,7 +42,7 @@ static void *wait_for(void *which) {
     int set = epoll_create1(0);
     struct epoll_event event = {EPOLLIN};
     epoll_ctl(set, EPOLL_CTL_ADD, home[0], &event);
-    // Natively it ends with EINTR for that.
+    // Natively, the attach makes `epoll_wait` fail with EINTR.
     do got = epoll_wait(set, &event, 1, -1); while (got < 0 && errno == EINTR);
     break;
   }
@@ -52,7 +52,7 @@ static void *wait_for(void *which) {
   return 0;
 }
 
-// A pair of connected sockets that are the home kernel's.
+// Creates a pair of connected sockets that live in home's kernel.
 static void connect_home(void) {
   struct sockaddr_in name = {AF_INET, 0, {htonl(INADDR_LOOPBACK)}};
   socklen_t size = sizeof name;
@@ -95,7 +95,7 @@ static int child(void *parent) {
     name[7] += kind;
     look_at(name, tids[kind]);
   }
-  // Whom it leaves attached goes on with its end.
+  // A thread that is still attached resumes when the tracer exits.
   ptrace(PTRACE_ATTACH, tids[3], 0, 0);
   waitpid(tids[3], 0, __WALL);
   _exit(3);
@@ -110,7 +110,7 @@ int main(void) {
   while (began < WAITS) usleep(1000);
   char *stack = aligned_alloc(4096, 1 << 18);
   pid_t pid = clone(child, stack + (1 << 18), CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_UNTRACED | SIGCHLD, (void *)(long)getpid());
-  // Where only ancestors may attach.
+  // Needed where Yama lets only ancestors attach.
   prctl(PR_SET_PTRACER, pid, 0, 0, 0);
   may_attach = 1;
   int status;

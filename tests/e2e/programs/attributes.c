@@ -1,4 +1,4 @@
-// Attributes: times, modes, owners, access, statx, extended attributes.
+// File attributes: times, modes, owners, access, statx and extended attributes.
 #include "check.h"
 #include <linux/fs.h>
 #include <sys/ioctl.h>
@@ -183,7 +183,7 @@ static void extended(void) {
     CALL(getxattr("f", "security.capability", value, sizeof value));
 }
 
-// What `lsattr` shows and `chattr` changes.
+// Inode flags, as shown by `lsattr` and changed by `chattr`.
 static void flags(void) {
     title("flags");
     mkdir("flags", 0755);
@@ -196,7 +196,7 @@ static void flags(void) {
         value |= FS_NODUMP_FL;
         struct stat before, after;
         MUST(fstat(fd, &before));
-        // More than the step of the clock that files have.
+        // Sleep longer than the granularity of file timestamps.
         usleep(20000);
         CALL(ioctl(fd, FS_IOC_SETFLAGS, &value));
         MUST(fstat(fd, &after));

@@ -1,4 +1,5 @@
-// Printing results so that two runs can be compared: every line is whole, and numbers that differ from run to run are not printed.
+// Helpers that print results so that two runs can be compared: lines are written whole, and values that vary
+// between runs are omitted.
 #ifndef CHECK_H
 #define CHECK_H
 
@@ -28,13 +29,13 @@
 #include <time.h>
 #include <unistd.h>
 
-// The name of an error number.
+// Returns the symbolic name of an errno.
 static inline const char *error_name(int number) {
     const char *name = strerrorname_np(number);
     return name ? name : "unknown";
 }
 
-// Prints a call and its result; a failure by the name of its error.
+// Prints a call and its result, or the errno name on failure.
 #define CALL(expression)                                                                           \
     ({                                                                                             \
         errno = 0;                                                                                 \
@@ -48,7 +49,7 @@ static inline const char *error_name(int number) {
         result_;                                                                                   \
     })
 
-// As CALL, for results that differ from run to run: prints only whether it worked.
+// Like CALL, but prints only whether the call succeeded, for results that vary between runs.
 #define WORKS(expression)                                                                          \
     ({                                                                                             \
         errno = 0;                                                                                 \
@@ -59,10 +60,10 @@ static inline const char *error_name(int number) {
         result_;                                                                                   \
     })
 
-// Prints whether something holds.
+// Prints whether a condition holds.
 #define HOLDS(expression) printf("%s: %s\n", #expression, (expression) ? "yes" : "no")
 
-// What everything after it relies on.
+// Makes a call that the rest of the test depends on, and exits with status 99 if it fails.
 #define MUST(expression)                                                                           \
     ({                                                                                             \
         errno = 0;                                                                                 \
@@ -74,7 +75,7 @@ static inline const char *error_name(int number) {
         result_;                                                                                   \
     })
 
-// Headline of a group of lines.
+// Prints a section heading.
 static inline void title(const char *text) { printf("== %s\n", text); }
 
 // Prints a wait status.
@@ -107,7 +108,7 @@ static inline void write_file(const char *path, const char *text) {
     MUST(close(fd));
 }
 
-// Prints what a descriptor gives from its present position on.
+// Prints the result of one read from a descriptor's current position.
 static inline void print_rest(const char *what, int fd) {
     char buffer[4096];
     ssize_t count = read(fd, buffer, sizeof buffer - 1);
@@ -131,7 +132,7 @@ static inline void print_file(const char *path) {
     close(fd);
 }
 
-// A child that runs `body` and exits 0. Use as: pid_t pid = CHILD({ ... });
+// Forks a child that runs the given statements and exits with 0. Usage: pid_t pid = CHILD({ ... });
 #define CHILD(...)                                                                                 \
     ({                                                                                             \
         pid_t pid_ = MUST(fork());                                                                 \
@@ -158,7 +159,7 @@ static inline void gate_wait(struct gate *gate) {
     }
 }
 
-// The state letter of a process in /proc, or '?'.
+// Returns a process's state letter from /proc, or '?'.
 static inline char state_of(pid_t pid) {
     char path[64], text[512];
     snprintf(path, sizeof path, "/proc/%d/stat", pid);
@@ -174,7 +175,8 @@ static inline char state_of(pid_t pid) {
     return end && end[1] ? end[2] : '?';
 }
 
-// Waits, but not for ever, until a process sleeps: it has then reached the call in which it waits.
+// Waits up to about 5 s for a process to reach the state `wanted`. 'S' shows that it has entered a blocking
+// call.
 static inline bool until_state(pid_t pid, char wanted) {
     for (int i = 0; i < 5000; i++) {
         if (state_of(pid) == wanted)
@@ -187,7 +189,7 @@ static inline bool until_state(pid_t pid, char wanted) {
 // Output is written line by line, so that nothing is left in a buffer at fork.
 __attribute__((constructor)) static void line_by_line(void) { setvbuf(stdout, NULL, _IOLBF, 1 << 16); }
 
-// So many rounds, or more in the long run.
+// Multiplies a round count by $SCALE, which the long test run raises.
 static inline int scaled(int rounds) {
     const char *scale = getenv("SCALE");
     return rounds * (scale ? atoi(scale) : 1);

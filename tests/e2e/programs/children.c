@@ -1,4 +1,5 @@
-// Making and awaiting children: fork, vfork, posix_spawn, clone, clone3, every form of wait, orphans, zombies.
+// Creating and waiting for children: fork, vfork, posix_spawn, clone, clone3, every form of wait, orphans and
+// zombies.
 #include "check.h"
 #include <linux/sched.h>
 #include <sched.h>

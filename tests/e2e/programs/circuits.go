@@ -1,4 +1,5 @@
-// Uses a mailbox from two programs of Go, whose run-time system never waits in a call: circuits DIRECTORY WHAT COUNT.
+// Uses a mailbox from two Go programs, whose runtime does only non-blocking socket I/O: circuits DIRECTORY
+// WHAT COUNT.
 package main
 
 import (

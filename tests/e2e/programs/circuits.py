@@ -51,7 +51,7 @@ if what == "serve":
     server = connect("serve")
     for number in range(count):
         server.send(server.recv(1 << 20).swapcase() + b"!")
-    # The next one is not answered.
+    # Die without answering the next message.
     server.recv(1 << 20)
     os.kill(os.getpid(), signal.SIGKILL)
 elif what == "call":
@@ -62,23 +62,23 @@ elif what == "call":
     caller.send(b"last")
     print("last:", caller.recv(1 << 20))
 elif what == "echo":
-    # Until it is told to end.
+    # Echo until the message "end" arrives.
     server = connect("serve")
     while (message := server.recv(1 << 20)) != b"end": server.send(message)
     server.send(message)
 elif what == "ask":
-    # Until there is a file `enough`.
+    # Keep calling until the file `enough` exists.
     caller, number = connect("call"), 0
     while not os.path.exists("enough"):
         number += 1
         caller.send(text(number))
         assert caller.recv(1 << 20) == text(number), number
-        # The log would not go back to the beginning otherwise.
+        # Throttle, or the event log would drop its earliest entries.
         time.sleep(0.01)
     caller.send(b"end")
     print("answered", caller.recv(100).decode())
 elif what == "watch":
-    # A server with a time limit, which then looks at a message before it takes a part of it.
+    # A server with a receive timeout, which later peeks at a message and then reads part of it.
     server = connect("serve")
     for number in range(count): server.send(patiently(server.recv, 100)[0])
     waited = 0
@@ -104,7 +104,7 @@ elif what == "delay":
         caller.send(b"%d and some more" % number)
         assert patiently(caller.recv, 100)[0] == b"%d" % number
 elif what == "write":
-    # What was written before a call is there for whoever serves it.
+    # File data written before a call must be visible to the server.
     caller, seen = connect("call"), 0
     for number in range(count):
         if number % 3 == 0:
@@ -136,7 +136,7 @@ elif what == "receive":
     print("all", count, flush=True)
     if len(sys.argv) > 5: time.sleep(1000)
 elif what == "rest":
-    # Of one that has ended, some may come again that it has read.
+    # Messages that a dead receiver had read may be redelivered.
     receiver, first = connect("receive"), int(sys.argv[4])
     numbers = [int(receiver.recv(1 << 20).split()[0])]
     while numbers[-1] < count - 1: numbers.append(int(receiver.recv(1 << 20).split()[0]))

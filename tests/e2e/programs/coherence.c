@@ -1,6 +1,8 @@
-// Does operations on files as it is told, one result for each. Arguments: how it is told (fifo, poll, socket or signal), where from,
-// where to answer, its number, how many there are. Every line is an operation; one that begins with @ goes to a child over a pipe of their own.
-// See tests/coherence_random.
+// Executes file operations on command and returns one result for each. See tests/coherence_random.
+//
+// Arguments: the command transport (fifo, poll, socket or signal), the command path, the reply path, this
+// worker's index, and the number of workers. Each line is one operation. Lines that begin with @ are passed
+// to a child over a private pipe.
 #include "check.h"
 #include <setjmp.h>
 #include <stdarg.h>
@@ -39,7 +41,8 @@ static void on_fault(int signal) {
     siglongjmp(fault, signal);
 }
 
-// "x:100" is a hundred bytes that begin with x and depend on it; "=text" is the text.
+// Fills `data` from a spec: "x:100" is 100 bytes of a pattern that starts with x, and "=text" is literal
+// text.
 static size_t fill(const char *text) {
     if (text[0] == '=')
         return strlen(strcpy(data, text + 1));
@@ -69,7 +72,7 @@ static void show_status(long outcome, const struct stat *status) {
         return;
     }
     bool directory = S_ISDIR(status->st_mode);
-    // Times that were set are small numbers.
+    // Explicitly set timestamps are small numbers.
     long time = status->st_mtim.tv_sec;
     answer("%o %lu %ld %d %d %s%ld", status->st_mode, (unsigned long)status->st_nlink, directory ? 0 : (long)status->st_size,
            status->st_uid, status->st_gid, time < 1000000 ? "set " : "now ", time < 1000000 ? time : 0);
@@ -148,7 +151,8 @@ static void map_all(const char *name) {
         munmap(at, length);
 }
 
-// A directory that others have moved is found anew: within the rename the node's kernel has locks that keep it from that (ESTALE).
+// Revalidates a name before a rename. If another process has moved the directory, the node's kernel cannot
+// relocate it while holding the rename locks, and fails with ESTALE.
 static void look(const char *name) {
     struct stat status;
     lstat(name, &status);
@@ -176,7 +180,7 @@ static void message(char *w[], bool sends) {
         answer("0");
 }
 
-// The whole line has been cut into words; missing ones are empty.
+// Executes one command, already split into words. Missing words are empty strings.
 static void execute(char *w[WORDS]) {
     const char *op = w[0];
     int slot = (atoi(w[1]) % SLOTS + SLOTS) % SLOTS;
@@ -201,7 +205,7 @@ static void execute(char *w[WORDS]) {
     } else if (!strcmp(op, "write")) {
         tell(write(file, data, fill(w[2])));
     } else if (!strcmp(op, "seek")) {
-        // Where a directory ends is its file system's business.
+        // A directory's end offset depends on the file system.
         if (fstat(file, &status) == 0 && S_ISDIR(status.st_mode))
             answer("directory");
         else
@@ -218,7 +222,7 @@ static void execute(char *w[WORDS]) {
         int copy = openat(file, ".", O_RDONLY | O_DIRECTORY);
         list(copy < 0 ? NULL : fdopendir(copy));
     } else if (!strcmp(op, "again")) {
-        // The same open directory, from its beginning.
+        // Rewind the open directory and list it again.
         lseek(file, 0, SEEK_SET);
         int copy = dup(file);
         DIR *directory = copy < 0 ? NULL : fdopendir(copy);
@@ -361,7 +365,7 @@ static void respond(const char *text) {
 
 static bool next_line(char *line) {
     if (by_signal) {
-        // The line is in a file, which has been written before the signal was sent.
+        // The command was written to a file before the signal was sent.
         sigset_t set;
         sigemptyset(&set);
         sigaddset(&set, SIGUSR1);
@@ -379,12 +383,13 @@ static bool next_line(char *line) {
     return true;
 }
 
-// All lines first, then all results, so that nobody is told anything in between.
+// Reads all commands before executing them and sends the results last, so that no communication occurs in
+// between.
 static void batch(int lines) {
     bool polls = by_poll;
     char (*all)[LINE] = calloc(lines, LINE);
     char **results = calloc(lines, sizeof *results);
-    // Of what is in the buffer already nobody tells.
+    // `poll` does not see lines that are already in the stdio buffer.
     by_poll = false;
     for (int i = 0; i < lines; i++)
         if (!next_line(all[i]))

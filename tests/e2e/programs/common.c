@@ -1,4 +1,4 @@
-// Memory that two programs have in common, by a memory file: `common give KIND PATH` or `common take KIND PATH`.
+// Memory shared between two programs through a memfd: `common give KIND PATH` or `common take KIND PATH`.
 #include "handing.h"
 
 #define PAGE 4096
@@ -19,7 +19,8 @@ static int make(size_t length) {
     return fd;
 }
 
-// Each in turn stores what the other is to see, in the same pages and in others. How often it did not.
+// Both sides take turns storing values into the same pages. Returns how often the other side's stores were
+// not visible.
 static int talk(char *memory, bool first, int rounds) {
     volatile uint32_t *own = (uint32_t *)(memory + (first ? 16 : 32)), *others = (uint32_t *)(memory + (first ? 32 : 16));
     int missed = 0;
@@ -65,7 +66,7 @@ static void take_plain(void) {
     printf("%ld bytes, mode %o\n", (long)status.st_size, status.st_mode);
 }
 
-// As programs do that show pictures: the mapping alone is left, and the file can only become larger.
+// Mimics graphics clients: the file is sealed against shrinking, and only the mapping is retained.
 static void give_closed(void) {
     int fd = make(PAGE);
     MUST(fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK));
@@ -106,7 +107,7 @@ static void take_closed(void) {
     await();
 }
 
-// Several have it, by descriptors and mappings, and each stores something.
+// Several processes hold descriptors and mappings of the memfd and store into it.
 static void give_family(void) {
     int fd = make(BYTES);
     char *memory = map(fd, BYTES);
@@ -141,7 +142,7 @@ static void take_family(void) {
     printf("seen %d\n", seen);
 }
 
-// Somebody has it mapped who has no descriptor that could become another file's.
+// A child has the memfd mapped but no descriptor for it, so afield cannot replace the file.
 static void give_refused(void) {
     int fd = make(PAGE);
     char *memory = map(fd, PAGE);

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What the scripts do that Autoconf makes: a compiler is asked about each header and function, by small files that are made and removed.
+# Mimics an Autoconf script: probes each header and function by compiling small temporary files.
 exec 5>config.log
 as_echo() { printf '%s\n' "$*"; }
 checking() { printf 'checking %s... ' "$1"; as_echo "checking $1" >&5; }

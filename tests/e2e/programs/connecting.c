@@ -1,4 +1,4 @@
-// Making sockets, giving them addresses, and connecting them: every family and every error at the edges.
+// Creating, binding and connecting sockets, for every family and error case.
 #include "sockets.h"
 #include <sys/xattr.h>
 
@@ -240,11 +240,11 @@ static void listening(void) {
     connect_to(fd, AF_INET);
     length = -1;
     WORKS(accept(fd, &address.any, &length));
-    // The connection is lost by a bad pointer.
+    // A bad address pointer makes `accept` drop the connection.
     client = connect_to(fd, AF_INET);
     length = sizeof address;
     WORKS(accept(fd, (void *)8, &length));
-    // With a full table the connection waits.
+    // If the descriptor table is full, the connection stays queued.
     while (accept(fd, NULL, NULL) >= 0) {
     }
     client = connect_to(fd, AF_INET);
@@ -292,7 +292,7 @@ static void connecting(int family) {
     length = sizeof address;
     CALL(getsockname(fd, (void *)8, &length));
 
-    // Without waiting.
+    // Non-blocking connect.
     fd = MUST(socket(family, SOCK_STREAM | SOCK_NONBLOCK, 0));
     length = loopback(&address, family, port);
     CALL(connect(fd, &address.any, length));
@@ -300,7 +300,7 @@ static void connecting(int family) {
     printf("error %d\n", pending_error(fd));
     CALL(connect(fd, &address.any, length));
     CALL(connect(fd, &address.any, length));
-    // Refused.
+    // Refused connections.
     int gone = MUST(socket(family, SOCK_STREAM, 0));
     bind(gone, &address.any, loopback(&address, family, 0));
     loopback(&address, family, port_of(gone));
@@ -315,7 +315,7 @@ static void connecting(int family) {
     printf("error %d\n", pending_error(fd));
     char byte;
     CALL(read(fd, &byte, 1));
-    // A send before the connection stands, and one without it.
+    // I/O on unconnected sockets.
     fd = MUST(socket(family, SOCK_STREAM, 0));
     CALL(send(fd, "x", 1, MSG_NOSIGNAL));
     CALL(recv(fd, &byte, 1, 0));
@@ -337,7 +337,7 @@ static void connecting(int family) {
         SHOW_NAME(datagrams);
         CALL(send(datagrams, "x", 1, 0));
     }
-    // A connection that is closed and one that is undone.
+    // Dissolve a connection by connecting to AF_UNSPEC.
     fd = connect_to(listener, family);
     memset(&address, 0, sizeof address);
     CALL(connect(fd, &address.any, sizeof address.any));
@@ -383,7 +383,7 @@ static void shutting(void) {
     CALL(shutdown(ends[0], SHUT_RD));
     CALL(write(ends[1], "back", 4));
     closefrom(3);
-    // The listener stops listening, and who waits in accept is told.
+    // Shutting down a listener wakes a process blocked in `accept`.
     int listener = served(AF_INET, SOCK_STREAM);
     pid_t pid = CHILD(CALL(accept(listener, NULL, NULL)));
     until_state(pid, 'S');
@@ -420,7 +420,8 @@ static void ends(void) {
         CALL(read(pair[0], buffer, 10));
         close(pair[0]);
     }
-    // A write to nobody raises a signal, in whatever way it is made; the error comes only where it is ignored.
+    // Every form of write to a shut-down connection raises SIGPIPE. EPIPE is seen only if the signal is
+    // ignored or suppressed.
     struct iovec vector = {"x", 1};
     struct msghdr message = {.msg_iov = &vector, .msg_iovlen = 1};
     for (int kind = 0; kind < 6; kind++) {

@@ -1,4 +1,4 @@
-// Dies in a function that a debugger can name, while another thread waits.
+// Crashes in a function that a debugger can identify, while another thread waits.
 #include <pthread.h>
 #include <unistd.h>
 

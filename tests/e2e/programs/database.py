@@ -1,7 +1,7 @@
-# Two processes afield and one at home write to one SQLite database in turn, as often as they can. With a write-ahead log they share its index by
-# a mapping, each storing into other parts of the same pages.
-#   database.py JOURNAL          with $AF in front of those that are afield
-#   database.py JOURNAL NAME     is one of the three
+# Two guests and one process at home take turns writing to an SQLite database as fast as they can. In WAL mode
+# they share the index through a mapping, each storing into different parts of the same pages.
+#     database.py JOURNAL          runs the test, prefixing the guests' commands with $AF
+#     database.py JOURNAL NAME     runs one of the three writers
 import os, sqlite3, subprocess, sys
 
 STEPS = 20 * int(os.environ['SCALE'])

@@ -1,4 +1,4 @@
-// A debugger in small: a thread that is not the first starts a program, traces it, and lets it go.
+// A minimal debugger: a non-main thread starts a program, traces it and runs it to completion.
 #include "check.h"
 
 #include <sys/ptrace.h>

@@ -1,4 +1,4 @@
-// Computes until a debugger ends that.
+// Loops until a debugger clears `depth`.
 #include <fcntl.h>
 #include <unistd.h>
 

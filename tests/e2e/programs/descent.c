@@ -1,4 +1,5 @@
-// What passes between parents and children: how ends are told, ignored or kept, death signals, and what `execve` keeps.
+// Parent-child interaction: how exits are signalled, ignored or left waitable, parent-death signals, and the
+// state that survives `execve`.
 #include "check.h"
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
@@ -52,7 +53,7 @@ static void ends(void) {
                 usleep(1000);
             printf("count %d code %d status %d\n", (int)count, seen[0].si_code, seen[0].si_status);
         }
-        // Waiting for all of them ends when the last has gone.
+        // A wait for any child returns only after the last one has exited.
         pid_t first = CHILD(gate_wait(&gate); _exit(4));
         pid_t second = CHILD(gate_wait(&gate); _exit(5));
         gate_open(&gate);
@@ -124,7 +125,8 @@ static void death_signals(void) {
     printf("reaper %d\n", reaper);
     struct gate ready = gate_new(), go = gate_new(), after = gate_new();
     for (int which = 0; which < 3; which++) {
-        // A parent whose child is told of its end: by a handler, by death, or not any more.
+        // Three cases: the child receives its parent-death signal, is killed by it, or forks a process that
+        // lacks it.
         pid_t parent = CHILD({
             pid_t middle = getpid();
             CHILD({
@@ -133,7 +135,7 @@ static void death_signals(void) {
                 prctl(PR_GET_PDEATHSIG, &got);
                 printf("%d set %d\n", which, got);
                 if (which == 2) {
-                    // A child's child does not inherit it.
+                    // The parent-death signal is not inherited across fork.
                     pid_t inner = fork();
                     if (inner) {
                         waitpid(inner, NULL, 0);
@@ -167,7 +169,7 @@ static void death_signals(void) {
         wait_for("parent", parent);
         if (which == 0)
             gate_open(&after);
-        // The orphan is ours now.
+        // The orphan has been reparented to this subreaper.
         wait_for("orphan", -1);
     }
     CALL(prctl(PR_SET_CHILD_SUBREAPER, 0));
@@ -188,7 +190,7 @@ static void kept(const char *self) {
         struct itimerval later = {{0, 0}, {100, 0}};
         setitimer(ITIMER_REAL, &later, NULL);
         kill(getppid(), 0);
-        // Pending signals and their information are kept.
+        // Pending signals and their siginfo survive `execve`.
         sigqueue(getpid(), SIGRTMIN + 1, (union sigval){.sival_int = 5});
         sigqueue(getpid(), SIGRTMIN + 1, (union sigval){.sival_int = 6});
         kill(getpid(), SIGUSR1);
@@ -233,7 +235,7 @@ int main(int count_arguments, char **arguments) {
         executed();
         return 0;
     }
-    // The reaper is recognised by this.
+    // Become the group leader, so that orphans can recognize the subreaper.
     setpgid(0, 0);
     ends();
     death_signals();

@@ -1,4 +1,4 @@
-// Process descriptors: of children, of others, of oneself; waiting, polling and signalling by them.
+// Waiting, polling and signalling through pidfds, for children, unrelated processes and the caller itself.
 #include "check.h"
 #include <sys/epoll.h>
 #include <sys/pidfd.h>
@@ -19,7 +19,7 @@ static void on_signal(int number, siginfo_t *info, void *context) {
     count++;
 }
 
-// `wait PID` waits for any process by its descriptor, as one that is not its parent.
+// Signals and polls an unrelated process through a pidfd. Runs if the program is given a pid.
 static int stranger(pid_t pid) {
     int fd = syscall(SYS_pidfd_open, pid, 0);
     if (fd == -1) {
@@ -31,7 +31,7 @@ static int stranger(pid_t pid) {
     CALL(waitid(P_PIDFD, fd, &info, WEXITED));
     CALL(send_by(fd, 0));
     CALL(send_by(fd, SIGTERM));
-    // Its parent may have waited for it already.
+    // The process's parent may already have reaped it.
     HOLDS((until_readable(fd, 10000) & POLLIN) != 0);
     return 0;
 }
@@ -62,7 +62,7 @@ int main(int count_arguments, char **arguments) {
     CALL(send_by(fd, 65));
     gate_open(&gate);
     HOLDS(until_readable(fd, 10000) == POLLIN);
-    // Its end has been seen: so it can be waited for.
+    // Once the pidfd is readable, the child must be waitable.
     CALL(waitid(P_PIDFD, fd, &info, WEXITED | WNOHANG | WNOWAIT));
     printf("code %d status %d %d\n", info.si_code, info.si_status, info.si_pid == pid);
     CALL(send_by(fd, SIGTERM));

@@ -1,4 +1,4 @@
-// Devices, standard descriptors, FIFOs, and what a process sees of itself in /proc.
+// Devices, standard descriptors, FIFOs and /proc/self.
 #include "check.h"
 
 static void print_kind(const char *what, int fd) {

@@ -1,4 +1,4 @@
-// Reading directories: order, positions, changes meanwhile, types, large ones.
+// Reading directories: order, positions, concurrent changes, entry types and large directories.
 #include "check.h"
 
 static int compare(const void *one, const void *other) { return strcmp(*(char **)one, *(char **)other); }
@@ -78,7 +78,7 @@ static void places(void) {
         wrong += !entry || strcmp(entry->d_name, names[at]) != 0;
     }
     printf("wrong after seekdir %d\n", wrong);
-    // Each name once, although what was read is removed meanwhile.
+    // Each name must appear once, although entries are removed during the scan.
     rewinddir(dir);
     int seen = 0;
     for (struct dirent *entry; (entry = readdir(dir));)

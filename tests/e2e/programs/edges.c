@@ -1,5 +1,7 @@
-// What each call says of each kind of descriptor, path and process: result or errno, and what it has written back.
-// edges descriptors | paths | processes, in an empty directory.
+// Prints the result or errno, and the output values, of each system call on each kind of descriptor, path and
+// process.
+//
+// Usage: `edges descriptors | paths | processes`, in an empty directory.
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <dirent.h>
@@ -43,11 +45,11 @@ static void say(const char *call, long result) {
   else printf("%s %s: %ld\n", of, call, result);
   errno = 0;
 }
-// The result itself; only whether it has worked.
+// R and C print a call's result; OK prints only whether it succeeded.
 #define R(name, call) say(name, (long)(call))
 #define C(call) say(#call, (long)(call))
 #define OK(call) say(#call, (long)(call) < 0 ? -1 : 0)
-// Of home's own objects not all answers are the same afield (docs/compatibility.md).
+// Skips a call on descriptors held at home, where its result differs under afield (docs/compatibility.md).
 #define H(call) do { if (!home) C(call); } while (0)
 #define BAD ((void *)8)
 
@@ -203,7 +205,7 @@ static void descriptor(const char *name, int fd, int files) {
     m = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
     R("mmap private", m == MAP_FAILED ? -1 : munmap(m, 4096));
   }
-  // So programs find out that something without a size has to be read.
+  // Programs use this probe to find out that a file without a size must be read instead of mapped.
   if (!home || S_ISFIFO(s.st_mode) || S_ISCHR(s.st_mode)) {
     m = mmap(0, 1, PROT_READ, MAP_PRIVATE, fd, 0);
     R("mmap of one byte", m == MAP_FAILED ? -1 : munmap(m, 1));
@@ -418,7 +420,7 @@ static void path(const char *name, const char *path) {
   fflush(stdout);
 }
 
-// A directory of its own for each path: calls change what is there.
+// Creates a fresh directory for each tested path, since the calls modify its contents.
 static void fixtures(char *place) {
   if (place[1]++ == 0x39) place[0]++, place[1] = 0x30;
   mkdir(place, 0700), chdir(place);
@@ -439,7 +441,7 @@ static void paths(void) {
   fixtures(place), path("long component", component), chdir("..");
 }
 
-// What the node schedules it does not know any more of one that has `ended`.
+// Scheduling calls are skipped for a process that has `ended`, because the node no longer knows it.
 static void process(const char *name, int pid, int ended) {
   of = name;
   errno = 0;

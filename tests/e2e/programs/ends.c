@@ -1,10 +1,10 @@
-// What a process hears of its children's ends, and what it finds after it has heard of them. Each case is a process of its own, which has asked nothing
-// else about its children before.
+// How a process learns of its children's exits, and the state that it observes afterwards. Each case runs in
+// a fresh process that has made no other query about its children.
 #include "check.h"
 
 #define TIMES 40
 
-// Runs a case again and again, and prints how often it held.
+// Runs a case repeatedly and prints whether it held always, sometimes or never.
 static void check(const char *what, bool (*holds)(void)) {
     int count = 0;
     for (int i = 0; i < TIMES; i++) {
@@ -25,7 +25,7 @@ static bool gone_when_waited_for(void) {
            wait(&status) == -1 && errno == ECHILD;
 }
 
-// What it has locked is free.
+// A reaped child's locks have been released.
 static bool locks_are_free(void) {
     int fd = open("locked", O_RDWR | O_CREAT, 0600);
     struct flock all = {.l_type = F_WRLCK};
@@ -48,7 +48,7 @@ static sigset_t children_blocked(void) {
     return old;
 }
 
-// Who is signalled finds that it has ended, whatever he asks.
+// After SIGCHLD, the child is waitable with any wait options.
 static bool signalled(int options) {
     struct sigaction action = {.sa_sigaction = tell, .sa_flags = SA_SIGINFO};
     sigaction(SIGCHLD, &action, NULL);
@@ -61,7 +61,7 @@ static bool signalled(int options) {
 static bool ended_when_signalled(void) { return signalled(0); }
 static bool ended_when_signalled_and_asked_for_stops(void) { return signalled(WUNTRACED | WCONTINUED); }
 
-// The signal is there when the wait is over.
+// SIGCHLD is already pending when `wait` returns.
 static bool signalled_when_waited_for(void) {
     children_blocked();
     pid_t pid = CHILD(_exit(6));
@@ -85,7 +85,7 @@ static void *wait_for_any(void *found) {
     return NULL;
 }
 
-// Threads that wait at the same time get one each.
+// Concurrently waiting threads each reap a different child.
 static bool one_for_each_thread(void) {
     struct gate gate = gate_new();
     pid_t pids[2], found[3];
@@ -107,7 +107,7 @@ static bool one_for_each_thread(void) {
 
 static void nothing(int signal) { (void)signal; }
 
-// A signal interrupts a wait, or does not, as its handler wants.
+// A signal interrupts `wait` unless its handler has SA_RESTART.
 static bool interrupted(int flags) {
     struct gate gate = gate_new();
     struct sigaction action = {.sa_handler = nothing, .sa_flags = flags};
@@ -126,7 +126,7 @@ static bool interrupted(int flags) {
 static bool interrupted_without_restart(void) { return interrupted(0); }
 static bool not_interrupted_with_restart(void) { return interrupted(SA_RESTART); }
 
-// Who gets a signal with its child does not live to hear of the child's end.
+// A parent killed by the same group signal as its child never observes the child's exit.
 static bool no_survivor_of_a_group(void) {
     struct gate ready = gate_new(), gone = gate_new();
     pid_t pid = CHILD({
@@ -150,7 +150,7 @@ static long microseconds(const struct rusage *usage) {
     return 1000000 * (usage->ru_utime.tv_sec + usage->ru_stime.tv_sec) + usage->ru_utime.tv_usec + usage->ru_stime.tv_usec;
 }
 
-// What a grandchild has used is its parent's when that has waited for it, and so on.
+// A grandchild's resource usage propagates upward as each parent reaps its child.
 static bool usage_is_handed_on(void) {
     struct rusage usage, children;
     pid_t pid = CHILD({
@@ -163,7 +163,7 @@ static bool usage_is_handed_on(void) {
 
 int main(int count, char **arguments) {
     if (count > 1) {
-        // Another program has the children of the one before.
+        // Children remain waitable across `execve`.
         int status = 0;
         return wait(&status) == atoi(arguments[1]) && WEXITSTATUS(status) == 8 ? 0 : 1;
     }

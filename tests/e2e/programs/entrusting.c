@@ -1,4 +1,5 @@
-// What is a program's own, handed to somebody else: `entrusting give KIND PATH` or `entrusting take KIND PATH`.
+// Passes a program's private kernel objects to another process: `entrusting give KIND PATH` or `entrusting
+// take KIND PATH`.
 #include "handing.h"
 #include <linux/sched.h>
 #include <spawn.h>
@@ -8,14 +9,14 @@
 #include <sys/signalfd.h>
 #include <sys/timerfd.h>
 
-// What is in an event counter.
+// Reads and prints an eventfd's value.
 static void show_counter(int fd) {
     uint64_t value = 0;
     CALL(read(fd, &value, 8));
     printf("value %lu\n", (unsigned long)value);
 }
 
-// The end that is read: what is in it, what comes later, and the end.
+// Passes a pipe's read end, and checks buffered data, later data and EOF.
 static void give_reading(void) {
     int ends[2];
     MUST(pipe(ends));
@@ -53,7 +54,7 @@ static void take_reading(void) {
     pass();
 }
 
-// The end that is written.
+// Passes a pipe's write end.
 static void give_writing(void) {
     int ends[2], value;
     MUST(pipe(ends));
@@ -94,7 +95,7 @@ static void take_writing(void) {
     pass();
 }
 
-// Nobody reads any more.
+// The receiver closes the pipe's last read end.
 static void give_broken(void) {
     int ends[2];
     MUST(pipe(ends));
@@ -122,7 +123,7 @@ static void take_broken(void) {
     pass();
 }
 
-// Others wait for it while it is given: in every manner.
+// Passes a pipe while other threads and processes are waiting in various ways.
 static void *wait_for_event(void *poller) {
     struct epoll_event ready;
     int count = epoll_wait(*(int *)poller, &ready, 1, -1);
@@ -153,7 +154,7 @@ static void give_awaited(void) {
                 CALL(select(ends[0] + 1, &set, NULL, NULL, &limit));
                 HOLDS(FD_ISSET(ends[0], &set));
             } else if (kind == 3) {
-                // Not of what is given.
+                // This wait does not involve the pipe.
                 struct timespec time = {0, 200000000};
                 CALL(nanosleep(&time, NULL));
             } else if (kind == 4) {
@@ -186,7 +187,7 @@ static void take_awaited(void) {
     }
 }
 
-// Who writes more than there is room for, and is in the middle of it.
+// Passes a full pipe while a writer is blocked in the middle of a large write.
 static char large[300000];
 
 static void *write_large(void *fd) { return (void *)write(*(int *)fd, large, sizeof large); }
@@ -230,7 +231,7 @@ static void take_full(void) {
     }
 }
 
-// Others write all the while, and nothing is lost or doubled.
+// Passes a pipe while other processes keep writing. No data may be lost or duplicated.
 enum { WRITERS = 3, RECORDS = 2000 };
 
 static void give_streaming(void) {
@@ -263,7 +264,7 @@ static void take_streaming(void) {
     printf("wrong %d\n", wrong);
 }
 
-// Others make processes all the while, which have it for a moment.
+// Passes a pipe while short-lived processes keep inheriting it.
 static void *start_programs(void *unused) {
     (void)unused;
     long failed = 0;
@@ -304,7 +305,7 @@ static void take_busy(void) {
     printf("%.*s", total, buffer);
 }
 
-// Its flags and its size; what it keeps apart.
+// A passed pipe retains its flags, capacity and packet boundaries.
 static void give_flags(void) {
     int ends[2];
     char page[4096] = "page";
@@ -360,7 +361,7 @@ static void take_flags(void) {
     pass();
 }
 
-// A family has it: a child that executes something, and its child.
+// Passes a pipe that a child holds, as does a grandchild that executes a shell.
 static void give_family(void) {
     int ends[2], orders[2];
     MUST(pipe(ends));
@@ -401,7 +402,7 @@ static void take_family(void) {
     pass();
 }
 
-// Watched from now on, or already.
+// Passes a pipe that is added to an epoll instance afterwards or beforehand.
 static void give_watched(void) {
     int ends[2];
     struct epoll_event wanted = {EPOLLIN, {.u64 = 0x123456789abcdef}}, ready;
@@ -437,7 +438,7 @@ static void give_watched(void) {
         close(ends[0]);
         close(poller);
     }
-    // By a child, too; at the other end, and a counter.
+    // Also with a waiting child, a watch on the write end, and an eventfd.
     int poller = MUST(epoll_create1(0)), counter = MUST(eventfd(0, EFD_NONBLOCK));
     MUST(pipe2(ends, O_NONBLOCK));
     MUST(epoll_ctl(poller, EPOLL_CTL_ADD, ends[0], &wanted));
@@ -482,7 +483,7 @@ static void take_watched(void) {
     pass();
 }
 
-// Event counters.
+// Passes eventfds.
 static void give_counters(void) {
     uint64_t value = 4;
     int fd = MUST(eventfd(3, 0));
@@ -506,7 +507,7 @@ static void give_counters(void) {
     give_fds(1, &fd);
     wait_for("child", child);
     CALL(write(fd, &value, 4));
-    // One on which somebody waits already.
+    // An eventfd that already has a blocked reader.
     fd = MUST(eventfd(0, 0));
     child = CHILD(show_counter(fd));
     let_wait();
@@ -535,7 +536,7 @@ static void *give_two(void *fds) {
     return NULL;
 }
 
-// Memory files that nobody can change.
+// Passes memfds that are sealed against modification.
 static void give_memory(void) {
     int fd = MUST(memfd_create("of one's own", MFD_ALLOW_SEALING | MFD_CLOEXEC));
     static char text[400000 * 7 + 1];
@@ -600,7 +601,7 @@ static sigset_t two_signals(void) {
     return set;
 }
 
-// Timers and signal descriptors, which are left to who gets them.
+// Passes timerfds and a signalfd, which only the receiver uses afterwards.
 static void give_timers(void) {
     struct itimerspec once = {{0, 0}, {0, 1}}, often = {{1000, 0}, {0, 1}}, later = {{0, 0}, {2000, 0}};
     sigset_t set = two_signals();
@@ -646,7 +647,7 @@ static void take_timers(void) {
     }
 }
 
-// What `clone` has given of a child.
+// Passes the pidfd that `clone3` returned for a child.
 static void give_child(void) {
     int fd = -1, ends[2];
     MUST(pipe(ends));
@@ -672,7 +673,7 @@ static void take_child(void) {
     pass();
 }
 
-// An epoll instance with what it watches.
+// Passes an epoll instance along with its watches.
 static void give_watches(void) {
     int sockets[2], instance = MUST(epoll_create1(0));
     datagram_pair(sockets);
@@ -701,11 +702,11 @@ static void take_watches(void) {
     }
 }
 
-// What cannot be had afield by somebody at home. Nothing has happened to it afterwards.
+// Objects that a guest cannot pass to a process at home. They must be unaffected by the attempt.
 static void give_refused(void) {
     int ends[2], fd = MUST(epoll_create1(0));
     MUST(pipe(ends));
-    // Told of once, and not any more.
+    // A one-shot watch, which is disarmed after its first event.
     struct epoll_event wanted = {EPOLLIN | EPOLLONESHOT, {.u64 = 7}}, ready;
     MUST(epoll_ctl(fd, EPOLL_CTL_ADD, ends[0], &wanted));
     send_fds(1, &fd);

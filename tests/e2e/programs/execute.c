@@ -1,10 +1,10 @@
-// The exec family: arguments, environment, what is kept and what is not, scripts, descriptors, errors.
+// The exec family: arguments, environment, preserved and reset state, scripts, descriptors and errors.
 #include "check.h"
 #include <linux/memfd.h>
 
 extern char **environ;
 
-// Started as `execute show ...`: prints what it was given.
+// `execute show ...` prints its arguments and environment.
 static int show(int argc, char **argv) {
     printf("[%s", argv[0]);
     for (int i = 1; i < argc; i++)
@@ -17,7 +17,7 @@ static int show(int argc, char **argv) {
     return 5;
 }
 
-// Started as `execute kept`: prints what outlives an exec.
+// `execute kept` prints the state that survives an exec.
 static int kept(void) {
     sigset_t mask, pending;
     sigprocmask(SIG_BLOCK, NULL, &mask);

@@ -1,5 +1,5 @@
-// Changes one file at random in every way there is (written, mapped, cut, made longer, punched, copied within), and checks all that it
-// reads against a copy in memory. Arguments: a seed, and the number of steps.
+// Modifies one file at random (write, mmap, truncate, extend, punch holes, copy ranges) and checks every read
+// against a copy in memory. Arguments: a seed and the number of steps.
 #include "check.h"
 
 enum { SIZE_MAX_ = 256 << 10, PIECE_MAX = 48 << 10 };
@@ -21,7 +21,7 @@ static void compare(long step, const char *what, const char *found, long at, lon
         }
 }
 
-// What lies between the old end and a change beyond it is zeros.
+// Applies a change to the expected contents. A gap after the old end of file reads as zeros.
 static void changed(long at, const char *from, long length) {
     if (from)
         memcpy(expected + at, from, length);
@@ -83,7 +83,7 @@ int main(int count, char **arguments) {
             }
             break;
         case 8: {
-            // To where it does not overlap.
+            // Choose a destination that does not overlap the source.
             off_t from = at, to = at >= SIZE_MAX_ / 2 ? at - SIZE_MAX_ / 2 : at + SIZE_MAX_ / 2;
             if (to + within <= SIZE_MAX_ && within) {
                 long copied = MUST(copy_file_range(fd, &from, fd, &to, within, 0));

@@ -1,4 +1,4 @@
-// Families besides the common ones: netlink, raw and packet sockets, the kernel's ciphers; what they say is home's.
+// Less common socket families: netlink, raw, packet and AF_ALG. The results must reflect home's kernel.
 #include "sockets.h"
 #include <ifaddrs.h>
 #include <linux/if_alg.h>
@@ -12,7 +12,7 @@
 #include <netinet/ip_icmp.h>
 #include <netinet/udp.h>
 
-// Sends a request for a dump, and counts what comes, by type.
+// Requests a netlink dump of `type` and counts the replies.
 static void dump(const char *what, int type, int family) {
     int fd = MUST(socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_ROUTE));
     struct {
@@ -68,7 +68,7 @@ static void netlink(void) {
     CALL(bind(second, (void *)&address, sizeof address));
     CALL(getsockname(second, (void *)&address, &length));
     HOLDS(address.nl_pid != 0 && address.nl_pid != (unsigned)getpid());
-    // A request that cannot be met.
+    // A request for a nonexistent interface.
     struct {
         struct nlmsghdr head;
         struct ifinfomsg body;
@@ -83,7 +83,7 @@ static void netlink(void) {
     printf("type %d sequence %u: %s\n", reply.head.nlmsg_type, reply.head.nlmsg_seq, error_name(-reply.error.error));
     CALL(send(fd, "x", 1, 0));
     CALL(recv(fd, &reply, sizeof reply, MSG_DONTWAIT));
-    // Changes are for who may.
+    // Changes require privileges.
     request.head.nlmsg_type = RTM_DELLINK;
     CALL(send(fd, &request, sizeof request, 0));
     HOLDS(recv(fd, &reply, sizeof reply, 0) > 0);
@@ -164,7 +164,7 @@ static void raw(void) {
     } packet = {{.type = ICMP_ECHO, .un.echo = {getpid(), 1}}, "an echo"};
     packet.head.checksum = checksum(&packet, sizeof packet);
     CALL(sendto(fd, &packet, sizeof packet, 0, &address.any, length));
-    // Others on this machine may ask for echoes as well.
+    // Skip echo packets of other processes on this machine.
     for (;;) {
         unsigned char buffer[200];
         length = sizeof address;

@@ -1,4 +1,4 @@
-// Deaths and handlers by fault: code, address, stack, wait status.
+// Handled and fatal faults: si_code, address, signal stack and wait status.
 #include "check.h"
 #include <fenv.h>
 #include <setjmp.h>
@@ -128,7 +128,7 @@ int main(void) {
         kill(pid, deadly[i]);
         wait_for("sent", pid);
     }
-    // From another thread while the first one waits.
+    // A fault in another thread while the main thread waits.
     wait_for("in a thread", CHILD(pthread_create(&thread, NULL, in_thread, memory + page); pthread_join(thread, NULL)));
     title("limits");
     wait_for("file size", CHILD({

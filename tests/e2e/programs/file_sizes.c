@@ -1,4 +1,4 @@
-// The limit on the size of files: which writes it stops, and which not.
+// Checks which writes RLIMIT_FSIZE restricts.
 #include "sockets.h"
 #include <pty.h>
 #include <sys/sendfile.h>
@@ -37,7 +37,7 @@ static int connected(int *other) {
     return fd;
 }
 
-// Everything that can be written to, with as much as 5000 bytes.
+// Writes up to 5000 bytes to every kind of writable object.
 static void each(const char *what) {
     static char bytes[5000];
     memset(bytes, 'x', sizeof bytes);
@@ -53,7 +53,7 @@ static void each(const char *what) {
     CALL(recv(other, bytes, 5000, MSG_WAITALL));
     close(fd);
     close(other);
-    // A pipe of the node's own, and one of home.
+    // A node-local pipe, then a terminal held at home.
     MUST(pipe(ends));
     CALL(write(ends[1], bytes, 5000));
     close(ends[0]);
@@ -110,7 +110,7 @@ static void *writes(void *of) {
 int main(int count, char **arguments) {
     setvbuf(stdout, NULL, _IOFBF, 1 << 16);
     if (count > 1) {
-        // Executed with the limit that was set.
+        // Re-executed with the limit already set.
         signal(SIGXFSZ, on_signal);
         listener = atoi(arguments[1]);
         each("after execve");
@@ -142,7 +142,7 @@ int main(int count, char **arguments) {
         _exit(9);
     });
     wait_for("executed", child);
-    // While a thread waits in a large write, a child has the limit.
+    // The limit still applies to a child while a thread is blocked in a large write.
     int other, fd = connected(&other);
     pthread_t thread;
     MUST(pthread_create(&thread, NULL, writes, &fd));
@@ -167,7 +167,7 @@ int main(int count, char **arguments) {
     CALL(write(file, bytes, 10));
     show("afterwards");
     fflush(stdout);
-    // Without a handler it ends the process; ignored, there is only the error; blocked, it stays pending.
+    // SIGXFSZ kills by default, leaves only the error if ignored, and stays pending if blocked.
     child = CHILD(signal(SIGXFSZ, SIG_DFL); write(fd, "x", 1); write(file, "x", 1));
     wait_for("default", child);
     child = CHILD(signal(SIGXFSZ, SIG_IGN); CALL(write(fd, "x", 1)); CALL(write(file, "x", 1)); fflush(stdout));
@@ -188,14 +188,14 @@ int main(int count, char **arguments) {
         CALL(write(fd, "x", 1) >= 0);
     });
     wait_for("blocked", child);
-    // A broken connection says so all the same.
+    // A broken connection still reports its own error.
     close(other);
     signal(SIGPIPE, SIG_IGN);
     usleep(10000);
     write(fd, "x", 1);
     usleep(10000);
     CALL(write(fd, "x", 1));
-    // Limits of others, and ones that are refused.
+    // Other processes' limits, and invalid requests.
     struct rlimit limit = {10, 5}, old;
     CALL(setrlimit(RLIMIT_FSIZE, &limit));
     CALL(syscall(SYS_setrlimit, RLIMIT_FSIZE, 1));

@@ -1,4 +1,4 @@
-// Opening, reading and writing files: flags, positions, sizes, and the errors at their edges.
+// Opening, reading and writing files: flags, offsets, sizes and error cases.
 #include "check.h"
 #include <sys/vfs.h>
 #include <sys/sendfile.h>
@@ -176,7 +176,7 @@ static void holes(void) {
     HOLDS(st.st_blocks < 1000);
 }
 
-// What has no size, and what kind of file system it is on.
+// Copies a /proc file, which reports no size, and prints file system types.
 static void made_up(void) {
     title("files of the kernel's");
     int from = MUST(open("/proc/sys/kernel/pid_max", O_RDONLY)), to = MUST(open("copy", O_RDWR | O_CREAT | O_TRUNC, 0600));

@@ -1,7 +1,7 @@
-# Two ends of several TCP connections, at home and afield, that tell each other over a UNIX socket what they have done: what either sees
-# afterwards is the same every time. A seed says what is done.
+# Runs seeded random operations on TCP connections between a guest and a peer at home. The two synchronize
+# over a UNIX socket, so all observations are deterministic.
 #
-#   flowing.py peer PLACE | flowing.py guest PLACE SEED STEPS
+#     flowing.py peer PLACE | flowing.py guest PLACE SEED STEPS
 import errno, fcntl, hashlib, os, random, select, socket, struct, sys, termios, time
 
 COUNT = 3
@@ -50,7 +50,7 @@ def peer(control):
     ends += [socket.create_connection(("127.0.0.1", port)) for _ in range(COUNT)]
     for s in ends:
         s.setblocking(False)
-        # Nothing waits for what is not in this program's hands.
+        # Disable Nagle's algorithm, so that delivery does not depend on kernel timers.
         s.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sent = [0] * len(ends)
     say("ready")
@@ -92,10 +92,10 @@ def guest(control, seed, steps):
     assert lines.readline() == "ready\n"
     for s in ends:
         s.setblocking(False)
-        # Nothing waits for what is not in this program's hands.
+        # Disable Nagle's algorithm, so that delivery does not depend on kernel timers.
         s.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     written = [0] * len(ends)
-    # How much may be on its way: all fits into any buffer.
+    # Maximum bytes in flight, small enough for any socket buffer.
     room = 20000
     there, back = [0] * len(ends), [0] * len(ends)
     gone = set()
@@ -173,7 +173,7 @@ def guest(control, seed, steps):
         else:
             continue
         print(step, i, n, answer)
-    # Every arrival has been told since the last look, and none twice.
+    # Edge-triggered epoll reports the arrivals so far exactly once.
     print("edges", len(edges.poll(0)) > 0, edges.poll(0))
 
 

@@ -1,4 +1,4 @@
-// Forking while signals come: what is sent to a group reaches its members, also one that is being made.
+// Forking while signals arrive. A group signal must reach all members, including one being created.
 #include "check.h"
 
 static volatile sig_atomic_t seen;
@@ -7,7 +7,7 @@ static void count(int number) {
     seen++;
 }
 
-// A group whose members make more of them until they are ended. True if none outlives a signal to the group.
+// Signals a process group whose leader keeps forking. Returns true if no member survives.
 static bool ends_whole(int signal_number, int delay) {
     struct gate gate = gate_new();
     int life[2];
@@ -28,7 +28,7 @@ static bool ends_whole(int signal_number, int delay) {
     MUST(kill(-pid, signal_number));
     int status;
     waitpid(pid, &status, 0);
-    // Whoever lives holds the other end.
+    // Any survivor would hold the pipe's write end open.
     struct pollfd end = {.fd = life[0]};
     bool whole = poll(&end, 1, 10000) == 1;
     if (!whole)
@@ -77,7 +77,7 @@ int main(void) {
     printf("forks: %d\n", good);
     wait_for("sender", sender);
     HOLDS(seen > 0);
-    // Nothing is left of a fork that was made again.
+    // A restarted fork must not leave an extra child behind.
     CALL(waitpid(-1, NULL, WNOHANG));
 
     title("what is blocked does not matter");

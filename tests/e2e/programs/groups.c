@@ -1,4 +1,4 @@
-// Process groups, sessions, ids, priorities, limits, names of the machine.
+// Process groups, sessions, ids, priorities, resource limits and host names.
 #include "check.h"
 #include <grp.h>
 #include <sched.h>
@@ -30,7 +30,7 @@ static void groups(void) {
     CALL(getpgid(99999999));
     gate_open(&finish);
     wait_for("child", child);
-    // After a child has executed a program its parent may not give it a group.
+    // A parent cannot change a child's process group after the child has called `execve`.
     for (int own_session = 0; own_session < 2; own_session++) {
         struct gate executed = gate_new();
         child = CHILD({
@@ -38,7 +38,7 @@ static void groups(void) {
                 setsid();
             execlp("sleep", "sleep", "60", NULL);
         });
-        // Its copy closes itself; that is the end of the pipe.
+        // The child's write end is close-on-exec, so EOF means that it has executed the program.
         close(executed.ends[1]);
         gate_wait(&executed);
         close(executed.ends[0]);
@@ -55,7 +55,7 @@ static void groups(void) {
         CALL(setpgid(0, 0));
     });
     wait_for("child", child);
-    // A signal to a group reaches each of its members, the sender too.
+    // A group signal reaches every member, including the sender.
     signal(SIGUSR1, on_signal);
     child = CHILD({
         setpgid(0, 0);
@@ -160,7 +160,7 @@ static void scheduling(void) {
     cpu_set_t set;
     HOLDS(sched_getaffinity(0, sizeof set, &set) == 0 && CPU_COUNT(&set) == sysconf(_SC_NPROCESSORS_ONLN));
     struct tms used;
-    // Long enough for a clock of ticks.
+    // Use enough CPU time to register on a tick-based clock.
     while (clock() < CLOCKS_PER_SEC / 10) {
     }
     HOLDS(times(&used) != -1 && used.tms_utime + used.tms_stime > 0);

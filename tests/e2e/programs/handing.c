@@ -1,4 +1,5 @@
-// An open file handed to somebody else: `handing give KIND PATH` or `handing take KIND PATH`. The two may be anywhere, and go on using it.
+// Passes an open file to another process: `handing give KIND PATH` or `handing take KIND PATH`. The two may
+// run anywhere, and both keep using the file.
 #include "handing.h"
 #include <sys/file.h>
 
@@ -7,7 +8,7 @@ static int given_file(int flags) {
     return MUST(open("file", flags));
 }
 
-// Both move one offset.
+// Both processes share one file offset.
 static void give_offsets(void) {
     int file = given_file(O_RDWR), copy = dup(file), gate[2];
     MUST(pipe(gate));
@@ -81,7 +82,7 @@ static void take_offsets(void) {
     pass();
 }
 
-// The status flags are one, too.
+// Both processes share the file status flags.
 static void give_flags(void) {
     int file = given_file(O_RDWR), reader = MUST(open("file", O_RDONLY)), writer = MUST(open("file", O_WRONLY | O_APPEND));
     send_fds(3, (int[]){file, reader, writer});
@@ -132,7 +133,7 @@ static void take_flags(void) {
     pass();
 }
 
-// It can be mapped, and has no name any more.
+// The receiver maps one passed file and uses another that has been unlinked.
 static void give_mapped(void) {
     int file = given_file(O_RDWR), gone = MUST(open("gone", O_RDWR | O_CREAT | O_EXCL, 0600));
     CALL(write(gone, "it has no name", 14));
@@ -166,7 +167,7 @@ static void take_mapped(void) {
     memcpy(private, "own", 3);
     memcpy(shared + 5, "stored", 6);
     CALL(msync(shared, 36, MS_SYNC));
-    // A call that reads from where nothing has been read yet.
+    // Pass `write` a buffer in a mapping that has not been faulted in yet.
     CALL(lseek(files[0], 7, SEEK_SET));
     char *again = map(files[0], MAP_PRIVATE);
     CALL(write(files[1], again, 4));
@@ -181,7 +182,8 @@ static void take_mapped(void) {
     pass();
 }
 
-// Each is where it was, what it was, and has no name if it had none; only one of the two goes on using it.
+// Passed files retain their offset, flags and identity, even if unlinked or renamed. Only the receiver uses
+// them afterwards.
 static void give_placed(void) {
     int file = given_file(O_RDWR), writer = MUST(open("file", O_WRONLY | O_APPEND)), other = MUST(open("file", O_WRONLY)), gone = MUST(open("gone", O_RDWR | O_CREAT | O_EXCL, 0600));
     MUST(lseek(file, 5, SEEK_SET));
@@ -216,7 +218,7 @@ static void take_placed(void) {
     pass();
 }
 
-// Both write at one place, and so does who has the file from the giver.
+// The sender, its child and the receiver all write at one shared offset.
 static void give_written(void) {
     int file = MUST(open("file", O_WRONLY | O_CREAT | O_TRUNC, 0644)), copy = fcntl(file, F_DUPFD_CLOEXEC, 20);
     CALL(write(file, "one ", 4));
@@ -257,7 +259,7 @@ static void take_written(void) {
     pass();
 }
 
-// The file to which the giver and its shell print.
+// Passes the standard output file that the sender shares with its shell.
 static void give_output(void) {
     send_fds(1, (int[]){1});
     pass();
@@ -273,7 +275,7 @@ static void take_output(void) {
     pass();
 }
 
-// What one changes the other sees in its mapping.
+// Changes by either process are coherent with the receiver's mapping.
 static void give_changed(void) {
     int file = given_file(O_RDWR);
     send_fds(1, &file);
@@ -316,8 +318,7 @@ static void list(int directory) {
     closedir(stream);
 }
 
-// Names are looked up in it.
-// A file beside a directory that was not opened as one.
+// Passes a file together with a directory that was opened without O_DIRECTORY.
 static void give_beside(void) {
     write_file("read", "one two three four");
     int file = MUST(open("read", O_RDONLY)), directory = MUST(open(".", O_RDONLY));
@@ -403,7 +404,7 @@ static void take_directories(void) {
     print_file("file");
     pass();
     await();
-    // It has been moved.
+    // The sender has renamed the parent directory.
     print_file("file");
     char *cwd = getcwd(text, sizeof text);
     printf("%s\n", cwd ? strstr(cwd, "/moved") : "nowhere");

@@ -1,4 +1,5 @@
-// Two programs that hand descriptors to each other over a UNIX socket: `PROGRAM give KIND PATH` and `PROGRAM take KIND PATH`.
+// Harness for two programs that pass descriptors over a UNIX socket: `PROGRAM give KIND PATH` and `PROGRAM
+// take KIND PATH`.
 #ifndef HANDING_H
 #define HANDING_H
 
@@ -40,7 +41,7 @@ static void receive_fds(int count, int *fds) {
     memcpy(fds, CMSG_DATA(header), sizeof(int) * count);
 }
 
-// Says nothing: others may, meanwhile.
+// Sends descriptors without printing, since other processes may be printing concurrently.
 static inline void give_fds(int count, const int *fds) {
     char space[CMSG_SPACE(sizeof(int) * 8)] = {0};
     struct iovec vector = {"f", 1};
@@ -57,7 +58,7 @@ static inline int receive_one(void) {
     return fd;
 }
 
-// Gives whoever is about to wait the time for it. It is the same if that is not enough.
+// Gives other threads and processes time to block. The output is the same even if they have not.
 static inline void let_wait(void) { usleep(50000); }
 
 static inline void print_text(int fd, const char *text) { CALL(write(fd, text, strlen(text))); }
@@ -101,7 +102,7 @@ static int hand(int count, char **arguments, const struct kind *kinds, size_t ki
     for (size_t i = 0; i < kinds_count; i++)
         if (!strcmp(kind, kinds[i].name))
             (gives ? kinds[i].give : kinds[i].take)();
-    // Neither ends before the other has seen everything.
+    // Neither side exits before the other has finished.
     shutdown(peer, SHUT_WR);
     print_rest("end", peer);
     return 0;

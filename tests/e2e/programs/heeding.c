@@ -1,5 +1,5 @@
-// A server that is sent a signal, or a datagram, and then a byte, over and over: who gets the byte has had the signal, and sees that the socket of
-// the datagrams is readable.
+// Repeatedly sends a server a signal or a datagram, followed by a byte over TCP. When the server reads the
+// byte, it must already have handled the signal or see the datagram socket as readable.
 #include "check.h"
 
 #include <arpa/inet.h>
@@ -68,7 +68,8 @@ static void call(const char *place, bool datagrams) {
     address.sin_port = htons(other);
     MUST(connect(datagram, (void *)&address, sizeof address));
     if (datagrams) {
-        // At home the server runs only while this process waits: whatever tells its node of the datagrams comes late.
+        // Let the server's deputy run only while this process sleeps, so that its readiness notifications are
+        // late.
         cpu_set_t one_cpu;
         CPU_ZERO(&one_cpu);
         CPU_SET(0, &one_cpu);

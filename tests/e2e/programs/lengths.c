@@ -1,5 +1,8 @@
-// A file that one process changes and another one reads as soon as it has been told, while the first goes on: how often that has read something
-// else. "home COMMAND..." changes it, and runs the command with a socket as its standard input; "read WAY" is the command's.
+// One process changes a file, notifies a reader and keeps working on the file. The reader counts how often it
+// sees stale data.
+//
+// "home COMMAND..." is the writer, which runs COMMAND with a socket as its standard input. "read WAY" is the
+// reader.
 #include "check.h"
 #include <sys/socket.h>
 
@@ -10,7 +13,7 @@ struct told {
     char fill;
 };
 
-// What is wrong with what is seen.
+// Checks the file against the announced state. Returns the name of the mismatch, or NULL.
 static const char *look(const char *way, int kept, const char *map, struct told told) {
     static char data[PAGES * PAGE + 1];
     int file = way[0] == 'o' ? open("file", O_RDONLY) : kept;
@@ -72,7 +75,7 @@ int main(int count, char **words) {
     close(pair[1]);
     for (int step = 0; step < scaled(50); step++) {
         static char data[PAGES * PAGE];
-        // Longer and shorter in turn, by less than a page and by more.
+        // Grow and shrink the file by both less and more than a page.
         struct told told = {1 + step * 2741 % (PAGES * PAGE), 'a' + step % 26};
         memset(data, told.fill, told.length);
         file = open("file", O_WRONLY);
@@ -81,7 +84,7 @@ int main(int count, char **words) {
         close(file);
         if (write(pair[0], &told, sizeof told) != sizeof told)
             return 1;
-        // What else happens to the file must not hide what the other one has been told of.
+        // Further changes to the file must not mask the announced one.
         for (int again = 0; again < 8; again++) {
             chmod("file", 0600 + again * 8);
             usleep(20);

@@ -1,5 +1,6 @@
-# A guest's connection of UNIX sockets with a peer at home, after so many messages that what comes on it goes ahead: what the peer does with it, and what
-# the guest sees then. Another connection says when the peer has done it.
+# Tests a UNIX connection between a guest and a peer at home, after enough messages to activate read-ahead.
+# The peer performs an action and the guest prints what it observes. A second connection signals that the
+# action is complete.
 import fcntl, os, select, socket, struct, sys, termios
 
 def connected(listener): return listener.accept()[0], listener.accept()[0]

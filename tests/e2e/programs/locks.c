@@ -1,4 +1,4 @@
-// Locks on files: flock, POSIX record locks, open-description locks; owners, waiting, release.
+// File locks (flock, POSIX record locks and OFD locks): ownership, blocking and release.
 #include "check.h"
 #include <sys/file.h>
 
@@ -15,7 +15,7 @@ static void print_lock(const char *what, int fd, struct flock lock, pid_t expect
            lock.l_type == F_UNLCK ? "free" : lock.l_pid == expected ? "right owner" : "wrong owner");
 }
 
-// Of a file or a directory.
+// Tests `flock` on a file or a directory.
 static void whole(const char *path, int flags) {
     title(path);
     int one = MUST(open(path, flags, 0644)), two = MUST(open(path, flags));
@@ -49,7 +49,7 @@ static void whole(const char *path, int flags) {
     pid = CHILD(CALL(flock(two, LOCK_EX | LOCK_NB)));
     wait_for("child", pid);
     close(two);
-    // What closing releases is free at once, every time.
+    // A lock released by `close` must always be available immediately.
     int held = 0;
     for (int round = 0; round < scaled(100); round++) {
         one = MUST(open(path, flags));
@@ -90,12 +90,12 @@ static void records(void) {
         CALL(fcntl(other, F_SETLK, &mine));
         mine = range(F_WRLCK, 30, 1);
         CALL(fcntl(other, F_SETLK, &mine));
-        // An inherited descriptor gives no share in the lock.
+        // Record locks are not inherited with the descriptor.
         mine = range(F_WRLCK, 10, 1);
         CALL(fcntl(fd, F_SETLK, &mine));
     }));
     print_lock("the child's is gone", fd, range(F_WRLCK, 30, 1), 0);
-    // Closing any descriptor of the file releases everything.
+    // Closing any descriptor of the file releases all of the process's record locks on it.
     int other = MUST(open("f", O_RDONLY));
     close(other);
     wait_for("child", CHILD({
@@ -144,7 +144,7 @@ static void two_modes(void) {
     close(writer);
 }
 
-// What is dropped is free for whoever hears of it, however he does.
+// A released lock must be available to any process that learns of the release, by any channel.
 static void handed_on(void) {
     title("handed on");
     int to[2], from[2];
@@ -192,7 +192,8 @@ static void open_gate(int number) {
     gate_open(&on_signal);
 }
 
-// A signal ends the wait for a lock, or, with `SA_RESTART`, does not: then the lock is free only after the handler has run.
+// A signal interrupts a blocking `flock` unless `SA_RESTART` is set. The holder releases the lock only after
+// the handler has run.
 static void whole_interrupted(const char *path, int flags) {
     for (int restarts = 0; restarts < 2; restarts++) {
         printf("%s interrupted, restarts %d\n", path, restarts);
@@ -235,18 +236,18 @@ static void interrupted(void) {
     gate_wait(&held);
     struct sigaction action = {.sa_handler = on_alarm};
     sigaction(SIGALRM, &action, NULL);
-    // Again and again: on a busy machine the first one may come before the call.
+    // Use a periodic timer, since on a busy machine the first signal may arrive before the call.
     struct itimerval timer = {{0, 50000}, {0, 50000}};
     setitimer(ITIMER_REAL, &timer, NULL);
     lock = range(F_WRLCK, 0, 1);
     CALL(fcntl(fd, F_SETLKW, &lock));
-    // No signal may end the next wait.
+    // Stop the timer, so that no signal interrupts the next wait.
     MUST(setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL));
     CALL(flock(open("f", O_RDWR), LOCK_EX | LOCK_NB));
     int mine = MUST(open("f", O_RDWR));
     CALL(flock(mine, LOCK_EX | LOCK_NB));
     gate_open(&waits);
-    // Whoever comes second is refused, and its locks then let the other go on.
+    // The second process to block gets EDEADLK, and releasing its locks unblocks the other.
     lock = range(F_WRLCK, 0, 1);
     int refused = fcntl(fd, F_SETLKW, &lock) == -1 && errno == EDEADLK;
     lock = range(F_UNLCK, 0, 0);

@@ -1,5 +1,5 @@
-// Making names: some that there are, which nobody has asked for before, and some that there are not. Arguments: directories, each with a
-// slash at its end; in each there are the names "old0" to "old4".
+// Creates directory entries, using both new names and existing ones that have not been looked up before.
+// Arguments: directories, each with a trailing slash and containing "old0" to "old4".
 #include "check.h"
 
 static long make(int way, const char *path) {
@@ -37,7 +37,7 @@ static void in_directory(const char *directory) {
     }
 }
 
-// Names on the way that are the same as the last one.
+// Paths whose intermediate components have the same name as the last.
 static void repeated(void) {
     title("repeated");
     CALL(mkdir("x/x/x/x", 0755));

@@ -1,5 +1,5 @@
-// The three classic problems of mapped files on a file system over a network: their exact length, mappings beside read and write,
-// and parts of files, among them files larger than memory. Then what else can be done with a mapping.
+// The three classic problems of mmap on a network file system: exact file length, coherence with read and
+// write, and partial mappings, including of files larger than memory. Other operations on mappings follow.
 #include "check.h"
 #include <setjmp.h>
 
@@ -45,7 +45,7 @@ static void exact_length(void) {
         printf("%ld: size %ld, beyond the last page %d, read at the end %ld", length, size_of("exact"),
                touch(place + (length + page - 1) / page * page, true), (long)pread(fd, byte, 2, length - 1));
         MUST(munmap(place, 4 * page));
-        // What was stored past the end is not in the file when that grows.
+        // Data stored past EOF must not appear when the file grows.
         MUST(ftruncate(fd, length + 100));
         printf(", then %ld", (long)pread(fd, byte, 1, length + 50));
         printf(" %d, size %ld\n", byte[0], size_of("exact"));
@@ -114,7 +114,7 @@ static void coherent(void) {
 
 static void parts(void) {
     title("parts");
-    // More than there is memory: only what is touched is there.
+    // A file larger than memory: only the touched pages may be loaded.
     off_t huge = (off_t)1 << 40;
     int fd = MUST(open("huge", O_RDWR | O_CREAT | O_TRUNC, 0644));
     CALL(ftruncate(fd, huge));

@@ -1,4 +1,4 @@
-// Files mapped into memory: private and shared, coherence with read and write, ends of files.
+// Memory-mapped files: private and shared mappings, coherence with read and write, and behaviour at EOF.
 #include "check.h"
 #include <setjmp.h>
 

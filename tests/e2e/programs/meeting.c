@@ -1,4 +1,5 @@
-// One half of a conversation: `meeting serve KIND PATH` or `meeting call KIND PATH`. The two halves may be anywhere.
+// One side of a client-server exchange: `meeting serve KIND PATH` or `meeting call KIND PATH`. Each side may
+// run anywhere.
 #include "sockets.h"
 
 static bool is_server;
@@ -29,7 +30,7 @@ static int receive_fd(int from) {
     return fd;
 }
 
-// Each in turn: the server goes first.
+// Runs an exchange in both directions. The server sends first.
 static void in_turn(int fd, void (*give)(int), void (*take)(int)) {
     (is_server ? give : take)(fd);
     (is_server ? take : give)(fd);
@@ -59,7 +60,7 @@ static void take_file(int fd) {
     write(fd, "x", 1);
 }
 
-// The reader's end or the writer's end of a pipe goes over.
+// Passes a pipe's read end, then another pipe's write end.
 static void give_pipe(int fd) {
     int ends[2];
     for (int end = 0; end < 2; end++) {
@@ -133,7 +134,7 @@ static void take_credentials(int fd) {
     struct cmsghdr *header = CMSG_FIRSTHDR(&message);
     if (header && header->cmsg_type == SCM_CREDENTIALS) {
         struct ucred *sender = (void *)CMSG_DATA(header);
-        // What was sent before the option was set names nobody.
+        // Data sent before SO_PASSCRED was set carries no credentials.
         printf("%s: %s uid, %s\n", who, sender->uid == getuid() || sender->uid == 65534 ? "the right" : "another", sender->pid == pid || sender->pid == 0 ? "the right pid" : "another pid");
     }
     struct ucred peer = {0};
@@ -177,7 +178,7 @@ static void take_stream(int fd) {
     write(fd, "x", 1);
 }
 
-// Many times there and back.
+// Performs many request-reply round trips.
 static void give_rounds(int fd) {
     int good = 0;
     for (int i = 0; i < scaled(100); i++) {
@@ -214,7 +215,7 @@ int main(int count, char **arguments) {
             MUST(bind(listener, &address.any, unix_path(&address, path)));
             MUST(listen(listener, 5));
         } else {
-            // Its port is told in a file.
+            // Publish the port in a file.
             listener = served(AF_INET, SOCK_STREAM);
             char text[20];
             snprintf(text, sizeof text, "%d", port_of(listener));

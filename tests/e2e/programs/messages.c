@@ -1,4 +1,4 @@
-// Sending and receiving: every call, every flag, and what becomes of lengths and pointers that cannot be right.
+// Sending and receiving on sockets: every call, every flag, and invalid lengths and pointers.
 #include "sockets.h"
 #include <linux/errqueue.h>
 
@@ -42,7 +42,7 @@ static void stream_flags(int family) {
     RECV(ends[1], 3, MSG_WAITALL);
     CALL(send(ends[0], "abc", 3, 0x40000000));
     RECV(ends[1], 10, 0x40000000);
-    // All of it, although it comes in pieces.
+    // MSG_WAITALL returns all the data even if it arrives in pieces.
     pid_t pid = CHILD({
         for (int i = 0; i < 5; i++) {
             write(ends[0], "0123456789", 10);
@@ -104,7 +104,7 @@ static void urgent(void) {
     RECV(ends[1], 1, MSG_OOB);
     RECV(ends[1], 2, MSG_WAITALL);
     printf("ready %x\n", ready(ends[1], POLLPRI, 0));
-    // In line, and told by a signal.
+    // Inline urgent data, announced by SIGURG.
     int on = 1;
     CALL(setsockopt(ends[1], SOL_SOCKET, SO_OOBINLINE, &on, sizeof on));
     sigset_t set;
@@ -157,7 +157,7 @@ static void datagrams(void) {
     }
     CALL(sendto(one, big, 65508, 0, &to.any, length));
     CALL(sendto(one, big, 70000, 0, &to.any, length));
-    // One datagram of several pieces.
+    // MSG_MORE builds one datagram from several sends.
     CALL(sendto(one, "more ", 5, MSG_MORE, &to.any, length));
     CALL(sendto(one, "and ", 4, MSG_MORE, &to.any, length));
     CALL(recv(two, back, 100, MSG_DONTWAIT));
@@ -175,7 +175,7 @@ static void datagrams(void) {
     CALL(recv(two, (void *)8, 4, MSG_PEEK));
     CALL(recvfrom(two, back, 4, MSG_PEEK, &from.any, (void *)8));
     CALL(recv(two, back, 4, 0));
-    // Connected: nothing from others.
+    // A connected datagram socket ignores other senders.
     int third = served(AF_INET, SOCK_DGRAM);
     CALL(connect(two, &from.any, loopback(&from, AF_INET, port_of(one))));
     CALL(sendto(third, "other", 5, 0, &to.any, length));
@@ -295,7 +295,7 @@ static void vectors(void) {
     message.msg_controllen = -1;
     CALL(sendmsg(ends[0], &message, 0));
     CALL(recv(ends[1], c, 10, 0));
-    // Many pieces, some of them large.
+    // Many iovecs of varying sizes.
     static char pieces[1000][300];
     static struct iovec many[1000];
     size_t total = 0;
@@ -364,14 +364,14 @@ static void many_messages(void) {
     bound = (struct timespec){50, 0};
     CALL(recvmmsg(ends[1], receive, 1, 0, &bound));
     HOLDS(bound.tv_sec >= 40 && bound.tv_sec < 50);
-    // The first of them that fails ends it; its error shows when it is the first of all.
+    // `sendmmsg` stops at the first failing message, and reports the error only if none was sent before it.
     out[2].iov_base = (void *)8;
     CALL(sendmmsg(ends[0], send, 4, 0));
     CALL(sendmmsg(ends[0], send + 2, 2, 0));
     CALL(recvmmsg(ends[1], receive, 6, MSG_DONTWAIT, NULL));
     CALL(sendmmsg(ends[0], (void *)8, 2, 0));
     CALL(recvmmsg(ends[1], (void *)8, 2, MSG_DONTWAIT, NULL));
-    // Five at once, each waited for.
+    // One `recvmmsg` call blocks until all five messages have arrived.
     out[2].iov_base = texts[2];
     pid_t pid = CHILD({
         for (int i = 0; i < 5; i++) {
@@ -419,7 +419,7 @@ static void errors(void) {
     closefrom(3);
 }
 
-// Large and both ways at once, through every family.
+// Large transfers in both directions at once, for every address family.
 static void large(void) {
     title("large");
     const uint64_t total = 6000003;

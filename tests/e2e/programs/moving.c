@@ -1,4 +1,4 @@
-// Bytes moved in and out of sockets without passing through the program, and what can be asked of a socket by ioctl.
+// Zero-copy transfers to and from sockets (sendfile, splice), and socket ioctls.
 #include "sockets.h"
 #include <net/if_arp.h>
 #include <sys/sendfile.h>
@@ -59,7 +59,7 @@ static void sends_files(void) {
         wait_for("reader", pid);
         lseek(file, 0, SEEK_SET);
     }
-    // To nobody.
+    // To a socket that is shut down for writing.
     stream_pair(ends);
     shutdown(ends[0], SHUT_WR);
     CALL(sendfile(ends[0], file, NULL, 10));
@@ -68,7 +68,7 @@ static void sends_files(void) {
     CALL(sendfile(ends[0], file, NULL, 1000));
     char datagram[2000];
     CALL(recv(ends[1], datagram, sizeof datagram, 0));
-    // Without waiting.
+    // To a non-blocking socket.
     stream_pair(ends);
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
     ssize_t count = 1;
@@ -115,7 +115,7 @@ static void splices(void) {
     CALL(splice(other[0], NULL, ends[0], NULL, 100, 0));
     CALL(recv(ends[1], buffer, 8, MSG_WAITALL));
     printf("%.8s\n", buffer);
-    // A proxy: everything from one connection to another through a pipe.
+    // Proxy all data from one connection to another through a pipe.
     int front[2], back[2];
     stream_pair(front);
     unix_pair(back, SOCK_STREAM);
@@ -138,7 +138,7 @@ static void splices(void) {
     printf("total %ld\n", total);
     wait_for("writer", writer);
     wait_for("reader", reader);
-    // From a file to a socket by way of a pipe.
+    // From a file to a socket through a pipe.
     stream_pair(ends);
     reader = CHILD(close(ends[0]); exit(check_stream(ends[1], 44444) == LARGE ? 0 : 1));
     while ((count = splice(file, NULL, pipes[1], NULL, 65536, 0)) > 0)
@@ -149,7 +149,7 @@ static void splices(void) {
     wait_for("reader", reader);
     closefrom(3);
     unlink("large");
-    // copy_file_range and friends are for files.
+    // copy_file_range and vmsplice do not accept sockets.
     stream_pair(ends);
     file = MUST(open("file", O_RDWR | O_CREAT, 0644));
     CALL(copy_file_range(file, NULL, ends[0], NULL, 10, 0));

@@ -1,4 +1,4 @@
-// Names: rename, link, unlink, unnamed files, files that have lost their name.
+// Directory entries: rename, link, unlink, O_TMPFILE and unlinked open files.
 #include "check.h"
 
 static void print_names(const char *what) {

@@ -1,4 +1,4 @@
-// UNIX sockets and their names: files, abstract names, who may use them, and what is left of them.
+// Addresses of UNIX sockets: paths, abstract names, permissions and lifetime.
 #include "sockets.h"
 
 static int bound(const char *name, int type) {
@@ -66,7 +66,7 @@ static void paths(void) {
     mkdir("closed", 0);
     bound("closed/sock", SOCK_STREAM);
     rmdir("closed");
-    // As files.
+    // File operations on a socket's path.
     WORKS(open("sock", O_RDWR));
     WORKS(open("sock", O_PATH));
     CALL(truncate("sock", 0));
@@ -82,7 +82,7 @@ static void paths(void) {
     SHOW_NAME(fd);
     symlink("nowhere", "dangling");
     bound("dangling", SOCK_STREAM);
-    // The name stays when the socket goes, and the socket when the name goes.
+    // The path outlives the socket, and the socket outlives its path.
     unlink("linked");
     unlink("moved");
     unlink("symbolic");
@@ -130,9 +130,9 @@ static void places(void) {
     fchdir(directory);
     reach("sock", SOCK_STREAM);
     chdir("..");
-    // A child elsewhere.
+    // A child with a different working directory.
     wait_for("child", CHILD(chdir("/"); reach("dir/sock", SOCK_STREAM)));
-    // Not ended by a zero, as long as can be, and longer.
+    // Paths that are unterminated, of maximum length, and too long.
     unix_path(&address, "unended");
     fd = MUST(socket(AF_UNIX, SOCK_STREAM, 0));
     CALL(bind(fd, &address.any, offsetof(struct sockaddr_un, sun_path) + 4));
@@ -153,7 +153,7 @@ static void places(void) {
     closefrom(3);
 }
 
-// Names by way of a descriptor.
+// Socket paths that go through /proc/self/fd.
 static void by_descriptor(void) {
     title("by descriptor");
     mkdir("through", 0755);
@@ -201,7 +201,7 @@ static void abstract(void) {
     MUST(listen(fd, 5));
     int client = reach(name, SOCK_STREAM);
     SHOW_PEER(client);
-    // A zero at the end is part of the name.
+    // A trailing NUL is part of an abstract name.
     union address address;
     socklen_t length = unix_path(&address, name);
     CALL(connect(socket(AF_UNIX, SOCK_STREAM, 0), &address.any, length + 1));
@@ -213,7 +213,7 @@ static void abstract(void) {
     print_rest("child", MUST(accept(fd, NULL, NULL)));
     close(fd);
     reach(name, SOCK_STREAM);
-    // A name that the kernel chooses.
+    // Autobind: the kernel chooses the name.
     fd = MUST(socket(AF_UNIX, SOCK_DGRAM, 0));
     struct sockaddr_un none = {.sun_family = AF_UNIX};
     CALL(bind(fd, (void *)&none, sizeof none.sun_family));
@@ -246,7 +246,7 @@ static void datagrams(void) {
     length = 5;
     CALL(recvfrom(two, buffer, 100, 0, &address.any, &length));
     printf("length %u\n", length);
-    // A peer of its own choice.
+    // A connected datagram socket accepts only its peer.
     CALL(connect(two, &address.any, unix_path(&address, "one")));
     CALL(sendto(anonymous, "x", 1, 0, &address.any, unix_path(&address, "two")));
     SHOW_PEER(two);

@@ -1,5 +1,5 @@
-// Locks on new files: one that is locked as soon as it is made, and others of which that could be expected, but which are used otherwise, or not
-// at all. Others can lock these as if nobody had expected it.
+// Tests speculative locking of new files. One file is locked right after its creation; for others such a lock
+// is predicted, but they are used differently or not at all. A wrong prediction must not block other lockers.
 #include "check.h"
 #include <sys/file.h>
 
@@ -11,7 +11,8 @@ static bool can_lock(const char *name, int how) {
     return locked;
 }
 
-// Makes a file. One that was made before is locked at once, so that it could be expected of this one as well.
+// Creates a file, after creating and immediately locking another so that a lock is predicted for this one
+// too.
 static int make(const char *name) {
     int before = MUST(open("before", O_RDWR | O_CREAT, 0600));
     MUST(flock(before, LOCK_EX | LOCK_NB));

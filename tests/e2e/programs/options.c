@@ -1,10 +1,11 @@
-// Options of sockets: all that there are, with lengths that fit and that do not, and those with an effect of their own.
+// Socket options: a sweep over all of them with valid and invalid lengths, and the effects of individual
+// ones.
 #include "sockets.h"
 #include <ifaddrs.h>
 #include <linux/filter.h>
 #include <linux/net_tstamp.h>
 
-// What differs from run to run, or is a pointer or a descriptor: shown elsewhere.
+// Options whose values are not printed here, because they vary between runs or are pointers or descriptors.
 static bool is_volatile(int level, int name) {
     if (level == SOL_SOCKET)
         return name == SO_COOKIE || name == SO_INCOMING_CPU || name == SO_INCOMING_NAPI_ID || name == SO_MEMINFO || name == SO_NETNS_COOKIE || name == 77;
@@ -13,7 +14,7 @@ static bool is_volatile(int level, int name) {
     return false;
 }
 
-// Has pointers or descriptors in it, or is tables of the packet filter's.
+// Options that contain pointers, descriptors or netfilter tables.
 static bool is_special(int level, int name) {
     if (level == SOL_SOCKET)
         return name == SO_ATTACH_FILTER || name == SO_ATTACH_BPF || name == SO_ATTACH_REUSEPORT_CBPF || name == SO_ATTACH_REUSEPORT_EBPF;
@@ -139,7 +140,7 @@ static void timeouts(void) {
     double took = seconds() - start;
     HOLDS(took > 0.095 && took < 30);
     CALL(recv(ends[0], buffer, 1, MSG_WAITALL));
-    // What came before the time was up.
+    // On timeout, MSG_WAITALL returns the data received so far.
     write(ends[1], "ab", 2);
     CALL(recv(ends[0], buffer, 5, MSG_WAITALL));
     SET(ends[0], SOL_SOCKET, SO_SNDTIMEO, (struct timeval){0, 50000});
@@ -157,7 +158,7 @@ static void timeouts(void) {
     SET(listener, SOL_SOCKET, SO_RCVTIMEO, (struct timeval){0, 50000});
     CALL(accept(listener, NULL, NULL));
     closefrom(3);
-    // A full backlog, connected to with a time limit.
+    // Connect with a timeout to a listener whose backlog is full.
     union address address;
     length = unix_path(&address, "backlog");
     listener = MUST(socket(AF_UNIX, SOCK_STREAM, 0));
@@ -227,13 +228,13 @@ static void effects(void) {
     closefrom(3);
 }
 
-// A filter: what an option points to has to travel as well.
+// Socket filters: the memory that the option points to must be forwarded too.
 static void filters(void) {
     title("filters");
     int ends[2];
     datagram_pair(ends);
     char buffer[100];
-    // Passes what begins with an 'a'.
+    // Accepts datagrams that begin with 'a'.
     struct sock_filter code[] = {{BPF_LD | BPF_B | BPF_ABS, 0, 0, 8}, {BPF_JMP | BPF_JEQ | BPF_K, 0, 1, 'a'}, {BPF_RET | BPF_K, 0, 0, 0xffff}, {BPF_RET | BPF_K, 0, 0, 0}};
     struct sock_fprog program = {4, code};
     CALL(setsockopt(ends[1], SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program));
@@ -290,14 +291,14 @@ static void control(void) {
     write(ends[0], "controlled", 10);
     CALL(recvmsg(ends[1], &message, 0));
     print_control(&message);
-    // Too little room for all of them, and none.
+    // Control buffers that are too small, down to zero bytes.
     for (int room = 60; room >= 0; room -= 20) {
         write(ends[0], "controlled", 10);
         message.msg_controllen = room;
         CALL(recvmsg(ends[1], &message, 0));
         printf("flags %x, %zu bytes\n", message.msg_flags, (size_t)message.msg_controllen);
     }
-    // Given along by the sender.
+    // A control message supplied by the sender.
     int ttl = 44;
     memset(space, 0, sizeof space);
     message.msg_control = space;
@@ -309,7 +310,7 @@ static void control(void) {
     message.msg_controllen = sizeof space;
     CALL(recvmsg(ends[1], &message, 0));
     print_control(&message);
-    // Wrong ones.
+    // Invalid control messages.
     message.msg_controllen = CMSG_SPACE(sizeof ttl);
     *CMSG_FIRSTHDR(&message) = (struct cmsghdr){3, IPPROTO_IP, IP_TTL};
     CALL(sendmsg(ends[0], &message, 0));
@@ -342,7 +343,7 @@ static void six(void) {
     SET(same, IPPROTO_IPV6, IPV6_V6ONLY, on);
     int four = MUST(socket(AF_INET, SOCK_STREAM, 0));
     MUST(bind(same, &address.any, sizeof address.in6));
-    // Connections from 127.0.0.1 may have the same port.
+    // Avoid 127.0.0.1, where other connections may be using the same port.
     union address any = {.in = {.sin_family = AF_INET, .sin_port = htons(port_of(same)), .sin_addr.s_addr = htonl(0x7f060606)}};
     WORKS(bind(four, &any.any, sizeof any.in));
     any.in.sin_port = htons(port_of(fd));

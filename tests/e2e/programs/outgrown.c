@@ -1,4 +1,4 @@
-// A file is written until its file system has no room. Which call says so may differ; that one does may not.
+// Writes a file until the file system is full. Some call must report ENOSPC, although which one may vary.
 #include "check.h"
 
 static char bytes[65536];
@@ -16,11 +16,11 @@ int main(int count, char **arguments) {
             told = errno;
         else if (i > 20)
             behind++;
-    // What was under way when the first was told is told by itself.
+    // Writes that were in flight at the first error report their failure separately.
     failed = fsync(fd) == -1 ? errno : 0;
     told = told ? told : failed;
     printf("no room: %s\n", told == ENOSPC ? "told" : "not told");
-    // Everybody has been told.
+    // All errors have been reported by now.
     CALL(fsync(fd));
     CALL(close(fd));
     fprintf(stderr, "%d writes too many\n", behind);

@@ -1,7 +1,8 @@
-# What one process changes and says, the other one sees, whatever else happens to the same files meanwhile. Each class is a kind of change; the first
-# of them home makes, and the guest looks; the last ones the other way round.
-#   overtaken.py            makes all of them, with $AF in front of the one that is afield
-#   overtaken.py KIND       is that one; its standard input is a socket
+# Checks that a file change announced by one process is visible to the other, despite concurrent activity on
+# the same files. Each class is one kind of change, made by home and checked by the guest, or the reverse if
+# `by_guest` is set.
+#     overtaken.py            runs all kinds, prefixing the guest's command with $AF
+#     overtaken.py KIND       runs the guest's side; its standard input is a socket
 import mmap, os, socket, subprocess, sys
 
 STEPS = 10 * int(os.environ['SCALE'])

@@ -1,4 +1,4 @@
-// System V objects whose mode allows nothing: root may use them, until it is somebody else.
+// System V objects with mode 0: root can use them until it changes its uid or drops its capabilities.
 #include "check.h"
 
 #include <linux/capability.h>

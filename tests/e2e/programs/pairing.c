@@ -1,10 +1,11 @@
-// Ends of a program's own `socketpair`s, handed to somebody else: `pairing give KIND PATH` or `pairing take KIND PATH`.
+// Passes ends of a program's private `socketpair`s to another process: `pairing give KIND PATH` or `pairing
+// take KIND PATH`.
 #include "handing.h"
 #include <sys/epoll.h>
 
 static void make_pair(int type, int ends[2]) { MUST(socketpair(AF_UNIX, type, 0, ends)); }
 
-// The process at the other end, as the kernel knows it.
+// Returns the peer's pid according to SO_PEERCRED.
 static pid_t peer_of(int fd) {
     struct ucred credentials;
     socklen_t length = sizeof credentials;
@@ -19,7 +20,7 @@ static int option(int fd, int name) {
     return value;
 }
 
-// What is in it in both directions, what comes later, and the end of either direction.
+// Checks buffered data, later data and EOF in both directions.
 static void give_stream(void) {
     int ends[2];
     make_pair(SOCK_STREAM, ends);
@@ -61,7 +62,7 @@ static void take_stream(void) {
     pass();
 }
 
-// Both ends, in one message, and kept as well.
+// Passes both ends in one message while keeping them open.
 static void give_both(void) {
     int ends[2];
     make_pair(SOCK_STREAM, ends);
@@ -89,7 +90,7 @@ static void take_both(void) {
     print_rest("rest", fds[1]);
 }
 
-// A child has the other end, and goes on talking: it waits for the next question in every manner.
+// A child holds the other end and keeps answering requests, waiting for them in various ways.
 enum { MANNERS = 7, QUESTIONS = 60 };
 
 static ssize_t receive_somehow(int fd, int manner, char *buffer, size_t size) {
@@ -136,7 +137,7 @@ static void give_talking(void) {
             }
             printf("manner %d: %d questions\n", manner, count);
         });
-        // Half of a question for who wants all.
+        // Leave the MSG_WAITALL reader blocked on half a request.
         if (manner == 3)
             print_text(ends[1], "half");
         let_wait();
@@ -163,13 +164,13 @@ static void take_talking(void) {
         }
         printf("wrong %d\n", wrong);
         MUST(shutdown(fd, SHUT_WR));
-        // It comes when the child has ended.
+        // EOF arrives when the child exits.
         print_rest("end", fd);
         close(fd);
     }
 }
 
-// A child gives what only its parent has the other end of.
+// A child passes one end while only its parent holds the other.
 static void give_by_child(void) {
     int ends[2];
     make_pair(SOCK_STREAM, ends);
@@ -196,7 +197,7 @@ static void take_by_child(void) {
     close(fd);
 }
 
-// Messages, empty ones too, keep their bounds.
+// Message boundaries are preserved, including for empty messages.
 static void give_messages(void) {
     int types[] = {SOCK_DGRAM, SOCK_SEQPACKET}, ends[2];
     char *large = calloc(1, 100000);
@@ -250,7 +251,7 @@ static void take_messages(void) {
     free(buffer);
 }
 
-// One end is closed, or shut down, already.
+// One end is already closed or shut down.
 static void give_ended(void) {
     int ends[2];
     for (int kind = 0; kind < 5; kind++) {
@@ -296,7 +297,7 @@ static void take_ended(void) {
     }
 }
 
-// How it behaves.
+// Socket options and flags are preserved.
 static void give_options(void) {
     int ends[2];
     MUST(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, ends));
@@ -334,7 +335,7 @@ static void take_options(void) {
     HOLDS(fcntl(fd, F_GETFL) & O_NONBLOCK);
 }
 
-// Both directions are full, and written to and read from all the while.
+// Passes an end while both directions are full and under continuous I/O.
 enum { TOTAL = 3000000 };
 
 static void *write_all(void *fd) {
@@ -382,7 +383,8 @@ static void take_flowing(void) {
     pthread_join(thread, NULL);
 }
 
-// Numbered records go in both directions all the while, and nothing is lost, doubled or exchanged, whenever it is given.
+// Numbered records flow in both directions. None may be lost, duplicated or reordered, whenever the end is
+// passed.
 enum { RECORDS = 250, ROUNDS = 12 };
 
 struct sender {
@@ -397,7 +399,7 @@ static void *send_records(void *sender) {
     return NULL;
 }
 
-// How many were not what they should be.
+// Sends and receives all records, and returns the number of wrong ones received.
 static int exchange_records(struct sender sender) {
     pthread_t thread;
     int wrong = 0, record;
@@ -438,7 +440,7 @@ static void take_streaming(void) {
     }
 }
 
-// Watched by somebody already.
+// Passes an end of a pair that epoll is already watching.
 static void give_watched(void) {
     int ends[2], poller = MUST(epoll_create1(0));
     struct epoll_event wanted = {EPOLLIN | EPOLLRDHUP, {.u64 = 0x123456789abcdef}}, event;
@@ -468,7 +470,7 @@ static void take_watched(void) {
     close(fd);
 }
 
-// Descriptors of one's own go over it, to whoever has the other end.
+// Passes further private descriptors over a pair whose other end has been passed.
 static void give_passing(void) {
     int ends[2], inner[2], pipes[2];
     make_pair(SOCK_STREAM, ends);
@@ -501,7 +503,7 @@ static void take_passing(void) {
     pass();
 }
 
-// What cannot be had afield by somebody at home. Nothing has happened to it afterwards.
+// Sockets that a guest cannot pass to a process at home. They must be unaffected by the attempt.
 static void give_refused(void) {
     int ends[2], one = 1;
     make_pair(SOCK_STREAM, ends);

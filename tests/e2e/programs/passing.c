@@ -1,4 +1,4 @@
-// What goes along with messages: descriptors of every kind, and who the sender is.
+// Ancillary data on UNIX sockets: descriptors of every kind, and sender credentials.
 #include "sockets.h"
 #include <pty.h>
 #include <sys/epoll.h>
@@ -21,7 +21,7 @@ static ssize_t send_fds(int to, const int *fds, int count, int flags) {
     return sendmsg(to, &message, flags);
 }
 
-// Receives one message and the descriptors in it; their count, or -1.
+// Receives one message and its descriptors. Returns their count, or -1.
 static int receive_fds(int from, int *fds, size_t room, int flags) {
     char space[CMSG_SPACE(300 * sizeof(int))] = {0}, byte = 0;
     struct iovec vector = {&byte, 1};
@@ -47,7 +47,7 @@ static int receive_fd(int from) {
     return receive_fds(from, fds, 1, 0) == 1 ? fds[0] : -1;
 }
 
-// A descriptor of the process that has connected.
+// Tests SO_PEERPIDFD, which returns a pidfd for the connected peer.
 static void peer_process(int listener, union address *address, socklen_t length) {
     title("a peer's process");
     pid_t pid = CHILD({
@@ -78,7 +78,7 @@ static void peer_process(int listener, union address *address, socklen_t length)
     }
 }
 
-// A terminal's rules hold for who has been given it.
+// Job control rules also apply to a terminal descriptor received in a message.
 static void terminals(int ends[2]) {
     title("terminals");
     int master, slave;
@@ -110,7 +110,7 @@ static void terminals(int ends[2]) {
     close(slave);
 }
 
-// What is private to guests.
+// Passes objects that live in the node's kernel.
 static void pipes_and_memory(int ends[2]) {
     int fds[2], fd;
     title("pipe");
@@ -175,7 +175,8 @@ static void pipes_and_memory(int ends[2]) {
     close(fd);
 }
 
-// Every kind of descriptor, from a process to its child, over sockets private to them and over those of home.
+// Passes every kind of descriptor from a process to its child, over node-local sockets or sockets held at
+// home.
 static void kinds(bool is_private, bool all) {
     title(is_private ? "kinds, over a private pair" : "kinds, over a pair with a name");
     int ends[2], fds[2], fd;
@@ -295,7 +296,7 @@ static void kinds(bool is_private, bool all) {
     closefrom(3);
 }
 
-// How many, with which flags, and what becomes of those that do not arrive.
+// Descriptor count limits, flags, and the fate of descriptors that are not received.
 static void edges(int type) {
     printf("== edges, %s\n", type == SOCK_STREAM ? "stream" : type == SOCK_DGRAM ? "datagrams" : "packets");
     int ends[2], fds[300], got[300], pipes[2];
@@ -319,7 +320,7 @@ static void edges(int type) {
     fds[1] = -1;
     CALL(send_fds(ends[0], fds, 2, 0));
     CALL(recv(ends[1], got, 1, MSG_DONTWAIT));
-    // Less room than there are; those without room are closed.
+    // Descriptors that do not fit in the control buffer are closed.
     stream_pair(pipes);
     fds[0] = null;
     fds[1] = fds[2] = pipes[1];
@@ -331,7 +332,7 @@ static void edges(int type) {
             close(i);
     print_rest("nobody writes", pipes[0]);
     close(pipes[0]);
-    // No room at all, and a plain read.
+    // No control buffer at all, and a plain `read`.
     for (int plain = 0; plain < 2; plain++) {
         stream_pair(pipes);
         MUST(send_fds(ends[0], &pipes[1], 1, 0));
@@ -343,7 +344,7 @@ static void edges(int type) {
         print_rest("nobody writes", pipes[0]);
         close(pipes[0]);
     }
-    // Seen twice.
+    // With MSG_PEEK, the descriptor is received twice.
     stream_pair(pipes);
     MUST(send_fds(ends[0], &pipes[1], 1, 0));
     receive_fds(ends[1], got, 1, MSG_PEEK);
@@ -356,7 +357,7 @@ static void edges(int type) {
     close(got[1]);
     close(pipes[0]);
     close(pipes[1]);
-    // Never received.
+    // The socket is closed before the descriptor is received.
     stream_pair(pipes);
     MUST(send_fds(ends[0], &pipes[1], 1, 0));
     close(pipes[1]);
@@ -364,7 +365,7 @@ static void edges(int type) {
     print_rest("nobody writes", pipes[0]);
     CALL(send_fds(ends[0], &null, 1, MSG_NOSIGNAL));
     closefrom(3);
-    // The table is full.
+    // The receiver's descriptor table fills up.
     unix_pair(ends, type);
     null = MUST(open("/dev/null", O_RDWR));
     for (int i = 0; i < 3; i++)
@@ -382,7 +383,7 @@ static void edges(int type) {
     closefrom(3);
 }
 
-// Two pieces of a stream are not read as one across descriptors.
+// A stream read does not continue past data that carries descriptors.
 static void boundaries(void) {
     title("boundaries");
     int ends[2], fds[2], null = MUST(open("/dev/null", O_RDWR));
@@ -460,7 +461,7 @@ static void credentials(int type) {
     // A parent's message, received by the child.
     CALL(send(ends[0], "plain", 5, 0));
     wait_for("child", CHILD(print_credentials(ends[1], 0)));
-    // Too little room.
+    // The control buffer is too small.
     CALL(send(ends[0], "plain", 5, 0));
     char space[20], buffer[10];
     struct iovec vector = {buffer, 10};

@@ -1,4 +1,4 @@
-// Objects of a program's own: pipes, events, epoll, timers, signals as files, memory files, pairs of sockets.
+// A program's private kernel objects: pipes, eventfd, epoll, timerfd, signalfd, memfd and socket pairs.
 #include "check.h"
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
@@ -126,7 +126,7 @@ static void clocks(void) {
     printf("signal %u code %d\n", info.ssi_signo, info.ssi_code);
     pid_t pid = CHILD(_exit(4));
     CALL(read(signals, &info, sizeof info));
-    // Who it was, a descriptor does not tell afield yet (docs/compatibility.md).
+    // Under afield, signalfd does not yet report this signal's sender (docs/compatibility.md).
     printf("signal %u\n", info.ssi_signo);
     waitpid(pid, NULL, 0);
     struct gate read_it = gate_new();

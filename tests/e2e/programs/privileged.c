@@ -1,4 +1,5 @@
-// What only privileged users may do to files: attributes, capabilities, flags, devices. Others see how it is refused.
+// Privileged file operations: extended attributes, capabilities, inode flags and device nodes. Unprivileged
+// runs print the errors.
 #include "check.h"
 #include <linux/capability.h>
 #include <linux/fs.h>
@@ -9,7 +10,7 @@
 #include <sys/sysmacros.h>
 #include <sys/xattr.h>
 
-// Of Linux 6.13; not in every library.
+// Added in Linux 6.13 and missing from some C libraries.
 struct attribute_arguments {
     unsigned long value;
     unsigned size, flags;
@@ -21,7 +22,7 @@ struct attribute_arguments {
 static void print_names(const char *path) {
     char list[1000];
     ssize_t length = CALL(listxattr(path, list, sizeof list));
-    // The order is the file system's.
+    // The order of the names depends on the file system.
     HOLDS(length <= 0 || list[length - 1] == 0);
     const char *names[] = {"trusted.one", "trusted.two", "security.capability", "security.other", "user.one"};
     for (int i = 0; i < 5; i++)
@@ -86,7 +87,7 @@ static void attributes(void) {
     CALL(removexattr("f", "security.other"));
     MUST(fstat(fd, &after));
     printf("changed: %d\n", memcmp(&before.st_ctim, &after.st_ctim, sizeof after.st_ctim) != 0);
-    // What has no name any more.
+    // An unlinked file.
     MUST(unlink("f"));
     WORKS(fgetxattr(fd, "user.one", value, sizeof value));
     close(fd);
@@ -103,7 +104,7 @@ static void capabilities(void) {
     printf("%x %x\n", read.magic_etc, read.data[0].permitted);
     CALL(setxattr("f", "security.capability", &data, 7, 0));
     print_names("f");
-    // Writing drops them.
+    // Writing to a file clears its capabilities.
     int fd = MUST(open("f", O_WRONLY));
     MUST(write(fd, "y", 1));
     close(fd);
@@ -171,7 +172,7 @@ static void print_device(const char *path) {
 static void devices(void) {
     title("devices");
     umask(027);
-    // Known not to be there.
+    // Look up the name first, so that its absence is cached.
     print_device("null");
     CALL(mknod("null", S_IFCHR | 0666, makedev(1, 3)));
     print_device("null");
@@ -189,14 +190,14 @@ static void devices(void) {
     CALL(mknod("inside", S_IFCHR | 0640, makedev(1, 5)));
     CALL(chdir(".."));
     print_device("d/inside");
-    // The parent may be mounted without devices.
+    // The file system may be mounted `nodev`.
     WORKS(open("null", O_RDWR));
     CALL(unlink("null"));
     print_device("null");
     close(directory);
 }
 
-// By descriptors, whose names are other ones in another root directory.
+// Descriptor-based calls after `chroot`, where the descriptors' paths differ.
 static void inside_another_root(void) {
     title("chroot");
     MUST(mkdir("root", 0755));
@@ -224,7 +225,7 @@ static void try_rights(const char *who) {
     printf("chown %s\n", chown("own", 5, 5) ? error_name(errno) : "works");
 }
 
-// Sets the effective capabilities: all that are permitted, or none.
+// Sets the effective capabilities to the permitted set, or clears them.
 static void use_capabilities(bool all) {
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
     struct __user_cap_data_struct data[2];
@@ -234,7 +235,7 @@ static void use_capabilities(bool all) {
     CALL(syscall(SYS_capset, &header, data));
 }
 
-// What a process may not do any more, nothing gives back to it.
+// Privileges that a process has dropped must stay dropped.
 static void rights(void) {
     title("rights that are given up");
     write_file("of-nobody", "secret");

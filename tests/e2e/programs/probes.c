@@ -1,4 +1,4 @@
-// Makes each system call whose number is given, twice, and prints its error.
+// Makes each system call given by number twice, and prints its errno.
 #include "check.h"
 
 int main(int count, char **arguments) {

@@ -1,4 +1,4 @@
-// Messages of which the kernel tells: by a thread, again by one, by a signal, and no more.
+// Registers repeatedly for POSIX message queue notification with SIGEV_THREAD.
 #include "check.h"
 
 #include <mqueue.h>

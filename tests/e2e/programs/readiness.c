@@ -1,4 +1,4 @@
-// Waiting for sockets together with a program's own objects: poll, select, epoll in all its forms.
+// Waits for sockets together with a program's private objects, using poll, select and all forms of epoll.
 #include "sockets.h"
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
@@ -48,7 +48,7 @@ static void polling(void) {
     }
     POLL(5000);
     close(client);
-    // Waiting for what comes later, from a child, whichever kind it is.
+    // Wait for data that a child sends later, on each kind of descriptor.
     char buffer[10];
     read(ends[0], buffer, 10);
     for (int kind = 0; kind < 4; kind++) {
@@ -109,7 +109,7 @@ static void selecting(void) {
     closefrom(3);
 }
 
-// Prints what epoll gives, in order of data.
+// Prints the events from `epoll_wait`, sorted by their user data.
 static void events(int poller, int timeout) {
     struct epoll_event got[16];
     int count = epoll_wait(poller, got, 16, timeout);
@@ -159,14 +159,14 @@ static void epolling(void) {
     events(poller, 0);
     read(ends[0], buffer, 1);
     events(poller, 0);
-    // More arrives while some is there still.
+    // More data arrives while some is still unread.
     write(ends[1], "two", 3);
     events(poller, 5000);
     events(poller, 0);
     CALL(read(ends[0], buffer, 100));
     CALL(recv(ends[0], buffer, 100, MSG_DONTWAIT));
     events(poller, 0);
-    // A change of interest tells again.
+    // Modifying the event mask reports the readiness again.
     write(ends[1], "three", 5);
     events(poller, 5000);
     add(poller, ends[0], EPOLLIN | EPOLLET, 1);
@@ -181,7 +181,7 @@ static void epolling(void) {
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
     fcntl(ends[1], F_SETFL, O_NONBLOCK);
     static char large[100000];
-    // What the peer acknowledges late makes room once more.
+    // Repeat, since delayed ACKs free more buffer space.
     struct pollfd room = {ends[0], POLLOUT, 0};
     do {
         while (write(ends[0], large, sizeof large) > 0) {
@@ -202,7 +202,7 @@ static void epolling(void) {
     events(poller, 10000);
     wait_for("reader", pid);
     HOLDS(write(ends[0], "x", 1) == 1);
-    // While its peer reads on, it may run full and become writable once more.
+    // Remove the watch: as the peer keeps reading, the socket may fill up and become writable again.
     MUST(epoll_ctl(poller, EPOLL_CTL_DEL, ends[0], NULL));
 
     title("once");
@@ -235,7 +235,7 @@ static void epolling(void) {
     add(poller, copy, EPOLLIN, 6);
     write(ends[1], "x", 1);
     events(poller, 5000);
-    // The entry lives as long as the open file.
+    // An epoll entry lives as long as the open file description.
     close(ends[0]);
     events(poller, 5000);
     close(copy);
@@ -297,11 +297,11 @@ static void listeners(void) {
     closefrom(3);
 }
 
-// A server and its clients in one program: many connections, all with something to say.
+// An echo server and its client, with many active connections.
 static void many(void) {
     title("many");
     int listener = served(AF_INET, SOCK_STREAM), poller = MUST(epoll_create1(0));
-    // Room for all, so that none has to knock again.
+    // Use a backlog large enough that no SYN has to be retransmitted.
     MUST(listen(listener, 1000));
     enum { COUNT = 300 };
     pid_t pid = CHILD({

@@ -1,4 +1,5 @@
-// Threads write, map, move, protect, empty and unmap memory at random, and know what each page has to have. Takes a seed.
+// Threads randomly write, map, remap, protect, discard and unmap memory, and verify each page's contents.
+// Takes a seed.
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <signal.h>

@@ -1,4 +1,4 @@
-// Changing the root directory, and system-call filters: what is allowed to whom.
+// Behaviour and permission checks of `chroot` and seccomp filters.
 #include "sockets.h"
 #include <linux/filter.h>
 #include <linux/seccomp.h>
@@ -25,7 +25,7 @@ static void inside(void) {
     printf("%s\n", getcwd(path, sizeof path));
     CALL(chdir(".."));
     CALL(rmdir("new"));
-    // A name at home, by the deputy.
+    // A socket path, which the deputy resolves at home.
     union address address;
     socklen_t length = unix_path(&address, "/socket");
     int fd = MUST(socket(AF_UNIX, SOCK_STREAM, 0));
@@ -34,7 +34,7 @@ static void inside(void) {
     struct stat st;
     CALL(lstat("/socket", &st));
     HOLDS(S_ISSOCK(st.st_mode));
-    // One that was opened by its path when the root was another, and one that is a special file here.
+    // A special file must also be resolved relative to the new root.
     int fifo = CALL(open("/fifo", O_RDWR | O_NONBLOCK)) >= 0;
     HOLDS(fifo);
     CALL(prctl(PR_SET_NAME, "chrooted"));

@@ -1,6 +1,7 @@
-# A guest does something and says over a TCP connection that it has; who hears that at home looks whether it is so.
-#   said_over_tcp.py         with $AF in front of the guest
-#   said_over_tcp.py PORT    is the guest
+# A guest performs an action and announces it over TCP. The receiver at home checks that the effect is
+# visible.
+#     said_over_tcp.py         runs the test, prefixing the guest's command with $AF
+#     said_over_tcp.py PORT    runs the guest's side
 import os, socket, subprocess, sys
 
 STEPS = 600
@@ -17,7 +18,7 @@ def connect(port):
     return connection
 
 
-# What is done, and whether it can be seen. `other` is a second connection.
+# Pairs of an action and its visibility check. `other` is a second connection.
 def store(i, other): os.pwrite(large, b'%08d' % i * 100000, 0)
 def is_stored(i, other): return os.pread(large, 8, 799992) == b'%08d' % i
 def rename(i, other): write('new', b'%d' % i); os.rename('new', 'named')

@@ -1,4 +1,4 @@
-// Who sent a signal, and how: as handlers, waits and descriptors of signals tell it.
+// A signal's sender and si_code, as reported by handlers, sigwaitinfo and signalfd.
 #include "check.h"
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
@@ -43,7 +43,7 @@ static void on_signal(int number, siginfo_t *info, void *context) {
     count++;
 }
 
-// Takes the next signal of the set in one of three ways.
+// Receives signal `number` through sigwaitinfo, a handler or a signalfd, depending on `way`.
 static void take(int way, int number, int descriptor) {
     sigset_t set;
     sigemptyset(&set);
@@ -77,7 +77,7 @@ static void take(int way, int number, int descriptor) {
     }
 }
 
-// A child that sends and then waits to be let go.
+// Forks a child that signals its parent and then waits at the gate before exiting.
 static pid_t sender(void (*send)(pid_t), struct gate *gate) {
     pid_t parent = getpid();
     return CHILD(gate_wait(gate); send(parent); gate_wait(gate); _exit(7));
@@ -96,7 +96,7 @@ static void by_thread_queue(pid_t to) {
 }
 static void by_group(pid_t to) { kill(-getpgid(to), SIGUSR1); }
 
-// Between two processes that do not know each other: all that `send PID` sends, `take` takes.
+// Signals between unrelated processes: `take` receives everything that `send PID` sends.
 static int send_all(pid_t to) {
     for (int way = 0; way < 3; way++) {
         CALL(sigqueue(to, SIGRTMIN + way, (union sigval){.sival_int = self}));
@@ -131,7 +131,7 @@ int main(int count_arguments, char **arguments) {
     int descriptor = MUST(signalfd(-1, &all, SFD_CLOEXEC));
     if (count_arguments == 2)
         return take_all(descriptor);
-    // Not where the test's own processes are.
+    // Leave the test harness's process group.
     setpgid(0, 0);
     struct gate gate = gate_new();
     struct {
@@ -142,7 +142,7 @@ int main(int count_arguments, char **arguments) {
     for (int way = 0; way < 3; way++)
         for (int i = 0; i < 6; i++) {
             title(kinds[i].name);
-            // The child is of the same group, and must not die of its own signal.
+            // The child is in the same group and must not be killed by its own signal.
             signal(SIGUSR1, SIG_DFL);
             other = sender(kinds[i].send, &gate);
             gate_open(&gate);
@@ -166,7 +166,7 @@ int main(int count_arguments, char **arguments) {
                 waitpid(other, NULL, WCONTINUED);
             }
             waitpid(other, NULL, 0);
-            // The continued one has ended, too.
+            // Discard the SIGCHLD from the continued child's exit.
             struct timespec now = {0, 0};
             sigset_t set;
             sigemptyset(&set);
@@ -222,7 +222,7 @@ int main(int count_arguments, char **arguments) {
         });
         waitpid(other, NULL, 0);
         if (way == 2) {
-            // Several by one read.
+            // Read several signals in one call.
             struct signalfd_siginfo infos[32];
             MUST(signalfd(descriptor, &all, 0));
             ssize_t got = read(descriptor, infos, sizeof infos);

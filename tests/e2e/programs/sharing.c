@@ -1,4 +1,4 @@
-// Sockets shared by processes and threads: fork, exec, dup, close elsewhere, signals in the middle of a call.
+// Sockets shared by processes and threads: fork, exec, dup, concurrent close, and signals during a call.
 #include "sockets.h"
 #include <semaphore.h>
 #include <sys/syscall.h>
@@ -7,7 +7,7 @@ static void forks(void) {
     title("forks");
     char buffer[100];
     int ends[2];
-    // The connection ends when the last that has it closes it.
+    // The connection ends when its last holder closes it.
     stream_pair(ends);
     struct gate go = gate_new();
     pid_t pid = CHILD({
@@ -24,7 +24,7 @@ static void forks(void) {
     CALL(recv(ends[1], buffer, 7, MSG_WAITALL));
     CALL(recv(ends[1], buffer, 1, 0));
     close(ends[1]);
-    // What was made before the fork and what after.
+    // Sockets created before and after the fork.
     int listener = served(AF_INET, SOCK_STREAM);
     pid_t pids[4];
     for (int i = 0; i < 4; i++)
@@ -44,7 +44,7 @@ static void forks(void) {
     for (int i = 0; i < 4; i++)
         wait_for("server", pids[i]);
     printf("%d of 20\n", good);
-    // A fork for each connection, as servers of old.
+    // A traditional server that forks for each connection.
     signal(SIGCHLD, SIG_IGN);
     pid_t server = CHILD({
         for (int i = 0; i < 10; i++) {
@@ -68,7 +68,7 @@ static void forks(void) {
     printf("%d of 10\n", good);
     waitpid(server, NULL, 0);
     signal(SIGCHLD, SIG_DFL);
-    // A child's death closes what it had.
+    // A child's death closes its sockets.
     stream_pair(ends);
     pid = CHILD(close(ends[1]); kill(getpid(), SIGKILL));
     close(ends[0]);
@@ -167,7 +167,7 @@ static void *write_one(void *fd) {
     return NULL;
 }
 
-// Who polls is told of what is there, and not of what somebody has read already.
+// `poll` must report pending data, but not data that has already been read.
 static void taken(void) {
     title("taken");
     int ends[2], wrong = 0;
@@ -190,7 +190,7 @@ static void taken(void) {
 
 static pthread_t main_thread;
 static sem_t handled;
-// What lets go of a call that goes on after the signal: a listener to connect to, or a socket to write to.
+// Used to unblock a restarted call: a listener to connect to, or a socket to write to.
 static int answer_listener = -1, answer_socket = -1;
 
 static void note_handled(int signal) {
@@ -198,7 +198,7 @@ static void note_handled(int signal) {
     sem_post(&handled);
 }
 
-// The main thread has started the other, and is about to make its call.
+// Set once the main thread has started the signalling thread and is about to make its call.
 static volatile int has_started;
 
 static void *signal_later(void *number) {
@@ -206,7 +206,7 @@ static void *signal_later(void *number) {
         usleep(1000);
     usleep(300000);
     pthread_kill(main_thread, (int)(long)number);
-    // Only when the handler has run.
+    // Wait until the handler has run.
     while (sem_wait(&handled)) {
     }
     if (answer_listener >= 0)
@@ -222,7 +222,7 @@ static void signal_soon(pthread_t *thread) {
     has_started = 1;
 }
 
-// Who is killed ends of that, wherever he is in a call.
+// A process must die of SIGKILL at whatever stage of a call the signal arrives.
 static void killed(void) {
     title("killed");
     int listener = served(AF_INET, SOCK_STREAM), wrong = 0;
@@ -237,7 +237,7 @@ static void killed(void) {
     printf("%d\n", wrong);
 }
 
-// What each blocking call says when a signal comes: interrupted, or gone on with.
+// Checks whether each blocking call is interrupted or restarted by a signal.
 static void signals(void) {
     title("signals");
     main_thread = pthread_self();
@@ -267,13 +267,13 @@ static void signals(void) {
             case 4: WORKS(accept(listener, NULL, NULL)); break;
             case 5: CALL(recv(ends[0], buffer, 6, MSG_WAITALL)); break;
             case 6: CALL(readv(ends[0], &vector, 1)); break;
-            // Never restarted.
+            // `poll` is never restarted.
             case 7: CALL(poll(&polled, 1, 10000)); break;
             }
             pthread_join(thread, NULL);
         }
         answer_listener = answer_socket = -1;
-        // With a time limit a call is never restarted.
+        // A call with a socket timeout is never restarted.
         struct timeval bound = {10, 0};
         setsockopt(ends[0], SOL_SOCKET, SO_RCVTIMEO, &bound, sizeof bound);
         pthread_t thread;
@@ -283,7 +283,7 @@ static void signals(void) {
         bound.tv_sec = 0;
         setsockopt(ends[0], SOL_SOCKET, SO_RCVTIMEO, &bound, sizeof bound);
     }
-    // What had come already is not lost.
+    // Data received before the signal is not lost.
     struct sigaction action = {.sa_handler = note_handled};
     MUST(sigaction(SIGUSR1, &action, NULL));
     write(ends[1], "ab", 2);
@@ -291,7 +291,7 @@ static void signals(void) {
     signal_soon(&thread);
     CALL(recv(ends[0], buffer, 5, MSG_WAITALL));
     pthread_join(thread, NULL);
-    // A send that waits.
+    // A blocked `send`.
     int small = 5000;
     setsockopt(ends[0], SOL_SOCKET, SO_SNDBUF, &small, sizeof small);
     static char large[8000000];
@@ -303,7 +303,7 @@ static void signals(void) {
     sent = send(ends[0], large, sizeof large, 0);
     HOLDS(sent == -1 ? errno == EINTR : sent < (ssize_t)sizeof large);
     pthread_join(thread, NULL);
-    // A connection that is not taken up.
+    // A `connect` blocked on a full backlog.
     length = unix_path(&address, "full");
     int full = MUST(socket(AF_UNIX, SOCK_STREAM, 0));
     MUST(bind(full, &address.any, length));
@@ -314,7 +314,7 @@ static void signals(void) {
     CALL(connect(late, &address.any, length));
     pthread_join(thread, NULL);
     unlink("full");
-    // A signal that kills, while the call waits.
+    // A fatal signal during a blocking call.
     pid_t pid = CHILD({
         while (recv(ends[1], large, sizeof large, 0) > 0) {
         }
@@ -326,11 +326,11 @@ static void signals(void) {
     usleep(50000);
     kill(pid, SIGKILL);
     wait_for("acceptor", pid);
-    // Stopped and continued in the middle.
+    // Stop and continue a process in the middle of a call.
     stream_pair(ends);
     pid = CHILD(CALL(recv(ends[1], buffer, 5, MSG_WAITALL)));
     write(ends[0], "ab", 2);
-    // Until it has these, and waits for the rest.
+    // Wait until the child has consumed these bytes and blocks for the rest.
     for (int left = 2; left > 0; usleep(1000))
         ioctl(ends[1], FIONREAD, &left);
     kill(pid, SIGSTOP);
@@ -340,7 +340,7 @@ static void signals(void) {
     kill(pid, SIGCONT);
     write(ends[0], "cde", 3);
     wait_for("receiver", pid);
-    // An alarm ends a wait.
+    // SIGALRM interrupts a blocking call.
     handle(SIGALRM, 0);
     struct itimerval soon = {{0, 0}, {0, 300000}};
     setitimer(ITIMER_REAL, &soon, NULL);
@@ -357,7 +357,7 @@ struct work {
     _Atomic pid_t thread;
 };
 
-/* Until a thread sleeps in the call for which it was made; a call that goes home is there some time later. */
+/* Waits until a thread is blocked in its call, then allows time for a forwarded call to reach home. */
 static void wait_asleep(struct work *work) {
     char path[64], line[256], state = 0;
     while (state != 'S') {
@@ -414,7 +414,7 @@ static void threads(void) {
     printf("%lld\n", check_stream(ends[1], 10000));
     pthread_join(threads[0], NULL);
     pthread_join(threads[1], NULL);
-    // Many that wait on many.
+    // Many threads, each blocked on its own socket.
     int pairs[20][2];
     for (int i = 0; i < 20; i++) {
         stream_pair(pairs[i]);
@@ -431,7 +431,7 @@ static void threads(void) {
         printf("%zd %s ", work[i].result, work[i].buffer);
     }
     printf("\n");
-    // Many that wait on one.
+    // Many threads blocked on one listener.
     int listener = served(AF_INET, SOCK_STREAM);
     for (int i = 0; i < 10; i++) {
         work[i] = (struct work){.fd = listener};
@@ -447,7 +447,7 @@ static void threads(void) {
     for (int i = 0; i < 10; i++)
         pthread_join(threads[i], NULL);
     printf("%d of 10\n", good);
-    // Shut down under one that waits.
+    // Shut down a socket while a thread is blocked on it.
     stream_pair(ends);
     work[0] = (struct work){.fd = ends[0]};
     pthread_create(&threads[0], NULL, receive, &work[0]);
@@ -461,7 +461,7 @@ static void threads(void) {
     shutdown(listener, SHUT_RDWR);
     pthread_join(threads[0], NULL);
     printf("shut down: %s\n", error_name(-work[0].result));
-    // Closed under one that waits: it goes on waiting, and gets what comes.
+    // Close a socket while a thread is blocked on it. The thread keeps waiting and receives later data.
     stream_pair(ends);
     work[0] = (struct work){.fd = ends[0]};
     pthread_create(&threads[0], NULL, receive, &work[0]);
@@ -471,7 +471,7 @@ static void threads(void) {
     pthread_join(threads[0], NULL);
     printf("closed: %zd %s\n", work[0].result, work[0].buffer);
     printf("ready %x\n", ready(ends[1], POLLIN | POLLRDHUP, 5000));
-    // The number is another's meanwhile.
+    // Reuse the descriptor number while a thread is blocked on it.
     stream_pair(ends);
     int other[2];
     stream_pair(other);
@@ -486,7 +486,7 @@ static void threads(void) {
     closefrom(3);
 }
 
-// Signals that tell of readiness.
+// Signal-driven I/O (O_ASYNC).
 static void asynchronous(void) {
     title("asynchronous");
     sigset_t set;

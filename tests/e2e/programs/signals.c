@@ -1,4 +1,4 @@
-// Signals: handlers and their flags, masks, queues, timers, information, restarting and interrupted calls.
+// Signals: handlers and their flags, masks, queues, timers, siginfo, and restarted or interrupted calls.
 #include "check.h"
 #include <setjmp.h>
 #include <sched.h>
@@ -148,7 +148,7 @@ static void ticked(int number) {
     gate_open(&handled);
 }
 
-// Calls that wait while a timer ticks: each tick may find the process in the call or just before it.
+// Blocking calls under a periodic timer. Each tick may arrive during the call or just before it.
 static void restarts(int flags) {
     title(flags ? "with SA_RESTART" : "without SA_RESTART");
     int ends[2];
@@ -159,7 +159,7 @@ static void restarts(int flags) {
         handled = gate_new();
         set(SIGALRM, ticked, flags);
         struct gate returned = gate_new();
-        // Nothing restarts poll.
+        // `poll` is never restarted.
         bool restarts = flags && which != 2;
         pid_t pid = CHILD({
             if (restarts)
@@ -197,7 +197,7 @@ static void restarts(int flags) {
     close(ends[1]);
 }
 
-// One call, and what it gives natively whatever signals come: at least 0, or another error.
+// Makes one of several non-blocking calls. Natively none fails with EINTR, whatever signals arrive.
 static long quick(int which, int listener, int peer) {
     char text[PATH_MAX];
     struct epoll_event event = {.events = EPOLLIN};
@@ -242,7 +242,7 @@ static long quick(int which, int listener, int peer) {
     }
 }
 
-// Calls that never wait while a signal comes whose handler is without SA_RESTART.
+// Non-blocking calls must not be interrupted, even by a handler without SA_RESTART.
 static void uninterrupted(void) {
     title("calls that never wait");
     set(SIGALRM, plain, 0);
@@ -268,7 +268,7 @@ static void uninterrupted(void) {
     close(peer);
 }
 
-// What nobody hears ends no call, not even one that any handler would end.
+// An ignored signal interrupts no call, not even one that any handler would interrupt.
 static void unheard(void) {
     title("ignored signals of a child");
     static const int numbers[] = {SIGWINCH, SIGURG, SIGCHLD, SIGUSR2};

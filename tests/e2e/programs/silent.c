@@ -1,4 +1,4 @@
-// A file system whose server takes what it is asked and answers nothing but the first words.
+// A FUSE file system that reads requests but answers only FUSE_INIT.
 #include "check.h"
 #include <linux/fuse.h>
 #include <sys/mount.h>
@@ -21,7 +21,7 @@ int main(int count, char **arguments) {
     MUST(write(fd, &reply, sizeof reply));
     printf("mounted\n");
     fflush(stdout);
-    // Until there is nobody left who could ask.
+    // Discard requests until the file system is unmounted.
     while (read(fd, bytes, sizeof bytes) > 0)
         ;
     return 0;

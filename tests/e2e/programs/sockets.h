@@ -1,4 +1,4 @@
-// What the programs about sockets share. Ports and process numbers differ from run to run, and are never printed.
+// Shared helpers for the socket tests. Ports and pids vary between runs and are never printed.
 #ifndef SOCKETS_H
 #define SOCKETS_H
 
@@ -31,7 +31,7 @@ static inline socklen_t loopback(union address *address, int family, int port) {
     return sizeof address->in;
 }
 
-// A name with a leading `@` is abstract.
+// Builds a UNIX socket address. A name with a leading `@` is abstract.
 static inline socklen_t unix_path(union address *address, const char *name) {
     memset(address, 0, sizeof *address);
     address->un.sun_family = AF_UNIX;
@@ -91,7 +91,7 @@ static inline void print_address(const char *what, const union address *address,
             print_address("its peer", &address_, length_);                                         \
     })
 
-// A socket bound to a free port of the loopback, and listening if it is a stream.
+// Returns a socket bound to a free loopback port, and listening if it is a stream socket.
 static inline int served(int family, int type) {
     union address address;
     int fd = MUST(socket(family, type, 0));
@@ -108,7 +108,7 @@ static inline int connect_to(int listener, int family) {
     return fd;
 }
 
-// Two ends of a TCP connection.
+// Creates both ends of a TCP connection.
 static inline void stream_pair(int ends[2]) {
     int listener = served(AF_INET, SOCK_STREAM);
     ends[0] = connect_to(listener, AF_INET);
@@ -116,7 +116,7 @@ static inline void stream_pair(int ends[2]) {
     MUST(close(listener));
 }
 
-// Two UDP sockets, connected to each other.
+// Creates two UDP sockets connected to each other.
 static inline void datagram_pair(int ends[2]) {
     union address address;
     ends[0] = served(AF_INET, SOCK_DGRAM);
@@ -125,7 +125,7 @@ static inline void datagram_pair(int ends[2]) {
     MUST(connect(ends[1], &address.any, loopback(&address, AF_INET, port_of(ends[0]))));
 }
 
-// Two ends of a UNIX connection made by name, so that it is home's.
+// Creates both ends of a UNIX connection through a path, so that it lives in home's kernel.
 static inline void unix_pair(int ends[2], int type) {
     static int count;
     char name[40];
@@ -147,10 +147,10 @@ static inline void unix_pair(int ends[2], int type) {
     MUST(unlink(name));
 }
 
-// Open-file flags but for `O_LARGEFILE` and `O_ASYNC` (docs/compatibility.md).
+// Returns the file status flags without `O_LARGEFILE` and `O_ASYNC` (docs/compatibility.md).
 static inline int flags_of(int fd) { return fcntl(fd, F_GETFL) & ~(0100000 | O_ASYNC); }
 
-// Waits for events on one descriptor, and prints what came.
+// Polls one descriptor and returns its `revents`, or -1 on error.
 static inline int ready(int fd, short events, int timeout_ms) {
     struct pollfd polled = {fd, events, 0};
     int count = poll(&polled, 1, timeout_ms);
@@ -164,7 +164,7 @@ static inline int pending_error(int fd) {
     return error;
 }
 
-// Bytes of a sequence that repeats only after a while, so that lost, doubled and exchanged pieces show.
+// Returns a byte of a long-period test pattern that reveals lost, duplicated or reordered data.
 static inline unsigned char byte_at(uint64_t at) { return (at * 2654435761u) >> 13; }
 
 static inline void fill(unsigned char *buffer, uint64_t from, size_t count) {
@@ -172,7 +172,8 @@ static inline void fill(unsigned char *buffer, uint64_t from, size_t count) {
         buffer[i] = byte_at(from + i);
 }
 
-// Reads to the end; the count, or minus the first place where a byte is wrong, less one.
+// Reads to EOF and verifies the test pattern. Returns the byte count, or `-offset - 1` for the first
+// mismatch.
 static inline long long check_stream(int fd, size_t piece) {
     unsigned char *buffer = malloc(piece);
     uint64_t at = 0;
@@ -187,7 +188,7 @@ static inline long long check_stream(int fd, size_t piece) {
     return at;
 }
 
-// Writes `total` bytes of the sequence in pieces.
+// Writes `total` bytes of the test pattern in chunks of `piece` bytes.
 static inline void write_stream(int fd, uint64_t total, size_t piece) {
     unsigned char *buffer = malloc(piece);
     for (uint64_t at = 0; at < total;) {
@@ -209,7 +210,7 @@ static inline void write_stream(int fd, uint64_t total, size_t piece) {
 
 static inline void nothing(int signal) { (void)signal; }
 
-// A handler that does nothing; with or without restart of calls.
+// Installs an empty signal handler with the given flags, such as SA_RESTART.
 static inline void handle(int signal, int flags) {
     struct sigaction action = {.sa_handler = nothing, .sa_flags = flags};
     MUST(sigaction(signal, &action, NULL));

@@ -1,4 +1,5 @@
-// Stopping and continuing: by each signal, by itself, of groups, of orphaned groups, with several threads.
+// Stopping and continuing processes: each stop signal, self-stops, groups, orphaned groups and multiple
+// threads.
 #include "check.h"
 
 static volatile sig_atomic_t continued;
@@ -33,7 +34,7 @@ int main(void) {
         kill(pid, kinds[i]);
         stopped("signal", pid);
         printf("state %c\n", state_of(pid));
-        // What comes meanwhile waits.
+        // A signal sent to a stopped process stays pending.
         kill(pid, SIGTERM);
         CALL(waitpid(pid, &status, WNOHANG | WUNTRACED));
         kill(pid, SIGCONT);
@@ -109,7 +110,7 @@ int main(void) {
             pthread_create(&threads[i], NULL, spin, (void *)&flag);
         gate_open(&gate);
         char byte;
-        // A blocking call goes on after the stop.
+        // A blocking call resumes after the stop.
         CALL(read(ends[0], &byte, 1));
         flag = 1;
         for (int i = 0; i < 3; i++)

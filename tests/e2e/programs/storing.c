@@ -1,4 +1,5 @@
-// Stores a number of its input into a mapped file, then tells of it by the way that its argument names.
+// Stores each input line into a mapped file, then announces the store by the method named in the first
+// argument.
 #include "check.h"
 
 int main(int count, char **arguments) {
@@ -11,7 +12,7 @@ int main(int count, char **arguments) {
     MUST(close(fd));
     char line[64];
     for (int i = 0; fgets(line, sizeof line, stdin); i++) {
-        // In several pages, and past the end of the file.
+        // Store into several pages and past the end of the file.
         for (int part = 0; part < 3; part++)
             memcpy(place + part * page, line, strcspn(line, "\n"));
         place[2 * page + 50] = 'x';

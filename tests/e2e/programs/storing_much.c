@@ -1,4 +1,5 @@
-// Stores into many pages of a mapped file, more than are sent without waiting, and tells of them by its output.
+// Dirties more pages of a mapped file than can be written back without blocking, then announces that on
+// stdout.
 #include "check.h"
 
 int main(void) {
@@ -9,7 +10,7 @@ int main(void) {
     MUST(place == MAP_FAILED ? -1 : 0);
     char line[64];
     for (int round = 1; fgets(line, sizeof line, stdin); round++) {
-        // Every other page, so that each is a write of its own.
+        // Touch every other page, so that each needs a separate write.
         for (size_t at = 0; at < length; at += 2 * page)
             memset(place + at, 'a' + round, 100);
         MUST(write(1, "told\n", 5));

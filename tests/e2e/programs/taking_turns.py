@@ -1,6 +1,7 @@
-# Connections that both ends use at random, one after the other: each step is done before the next begins, so there is one result that is right.
+# Both ends of a connection take turns performing random operations. Each step completes before the next
+# begins, so the result is deterministic. Two FIFOs, `go` and `done`, pass the turn.
 #
-#   taking_turns.py peer COUNT | taking_turns.py guest COUNT PORT     two FIFOs, `go` and `done`, say whose turn it is
+#     taking_turns.py peer COUNT | taking_turns.py guest COUNT PORT
 import errno, fcntl, os, random, select, signal, socket, struct, sys, termios
 
 NOW, OOB = socket.MSG_DONTWAIT, socket.MSG_OOB
@@ -40,7 +41,7 @@ def once(s):
     return is_first
 
 
-# How often, and what, with some bytes and a number of them.
+# Each operation is a weight and a function of the socket, some data and its length.
 BOTH = {
     "send": (5, lambda s, data, n: s.send(data, NOW)),
     "receive": (6, lambda s, data, n: s.recv(n, NOW)),

@@ -1,11 +1,11 @@
-// Terminals: a new pseudo-terminal and every call on its two sides, sessions and foreground groups on it, background access, and
-// its hang-up.
+// Pseudo-terminals: every call on the master and the slave, sessions and foreground groups, background
+// access, and hangup.
 #include "check.h"
 #include <asm/termbits.h>
 #include <linux/serial.h>
 #include <sys/ioctl.h>
 
-// (The C library's own terminal headers do not go together with the kernel's.)
+// Declared by hand, because libc's terminal headers conflict with the kernel's.
 extern int posix_openpt(int flags);
 extern int grantpt(int fd);
 extern int unlockpt(int fd);
@@ -86,7 +86,7 @@ static void each_call(const char *what, int fd) {
     memset(&size, 0, sizeof size);
     CALL(ioctl(fd, TIOCGWINSZ, &size));
     printf("%d %d %d %d\n", size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel);
-    // Numbers that they give.
+    // Ioctls that return an integer.
     number(fd, TIOCOUTQ);
     number(fd, FIONREAD);
     number(fd, TIOCGETD);
@@ -95,7 +95,7 @@ static void each_call(const char *what, int fd) {
     number(fd, TIOCGPTLCK);
     number(fd, TIOCMGET);
     number(fd, TIOCGSOFTCAR);
-    // These need the terminal to be one's own.
+    // These require the caller's controlling terminal.
     number(fd, TIOCGPGRP);
     number(fd, TIOCGSID);
     int value = 0;
@@ -183,13 +183,13 @@ static void no_terminal(void) {
     CALL(ioctl(99, TCGETS, NULL));
 }
 
-// Waits for something to read: the kernel moves bytes from one side to the other in its own time.
+// Waits for input, since the kernel moves data between master and slave asynchronously.
 static void until_readable(int fd) {
     struct pollfd polled = {fd, POLLIN, 0};
     CALL(poll(&polled, 1, 5000));
 }
 
-// Reads what is there.
+// Discards all pending input.
 static void drain(int fd) {
     struct pollfd polled = {fd, POLLIN, 0};
     char buffer[1000];
@@ -197,14 +197,14 @@ static void drain(int fd) {
         read(fd, buffer, sizeof buffer);
 }
 
-// The kernel passes output on piece by piece.
+// Waits until `wanted` bytes are readable, since the kernel delivers output in pieces.
 static void until_there(int master, int wanted) {
     int there = 0;
     while (ioctl(master, FIONREAD, &there) == 0 && there < wanted)
         usleep(1000);
 }
 
-// Bytes in both directions, with and without the line's own processing.
+// Transfers data in both directions, in canonical and raw mode.
 static void lines(int master, int slave) {
     title("lines");
     drain(master);
@@ -249,7 +249,7 @@ static void lines(int master, int slave) {
     modes.c_cc[VTIME] = 0;
     MUST(ioctl(slave, TCSETS, &modes));
     print_rest("at once", slave);
-    // What is not read in time.
+    // Flush unread data.
     drain(master);
     CALL(write(slave, "abc", 3));
     until_readable(master);
@@ -269,7 +269,7 @@ static void lines(int master, int slave) {
     CALL(poll(polled + 1, 1, 5000));
     printf("%x\n", polled[1].revents);
     print_rest("polled", slave);
-    // Packets.
+    // Packet mode (TIOCPKT).
     int on = 1;
     CALL(ioctl(slave, TIOCPKT, &on));
     drain(master);
@@ -284,7 +284,7 @@ static void lines(int master, int slave) {
     print_rest("control", master);
     on = 0;
     CALL(ioctl(master, TIOCPKT, &on));
-    // A lot, with a reader that is slower.
+    // A large write with a slower reader.
     pid_t pid = CHILD({
         char many[20000];
         memset(many, 'm', sizeof many);
@@ -311,7 +311,7 @@ static void handle(int number, int flags) {
     got[number] = 0;
 }
 
-// Waits, but not for ever, for a signal.
+// Waits up to about 10 s for a signal to have arrived `count` times.
 static bool until_got(int number, int count) {
     for (int i = 0; i < 10000 && got[number] < count; i++)
         usleep(1000);
@@ -327,7 +327,7 @@ static void stopped(const char *what, pid_t pid) {
         print_status(what, status);
 }
 
-// In a session of its own: whose terminal it is, and what follows.
+// Tests the controlling terminal and job control. Runs in a new session.
 static void session(int master) {
     title("a session");
     WORKS(open("/dev/tty", O_RDWR));
@@ -336,7 +336,7 @@ static void session(int master) {
     number(slave, TIOCGSID);
     CALL(tcgetpgrp(slave));
     CALL(close(slave));
-    // Without O_NOCTTY the first terminal that is opened is the session's.
+    // Without O_NOCTTY, the first terminal opened becomes the controlling terminal.
     slave = MUST(open(name, O_RDWR));
     int tty = MUST(open("/dev/tty", O_RDWR));
     HOLDS(tcgetpgrp(slave) == getpid());
@@ -357,7 +357,7 @@ static void session(int master) {
     readlink(path, link, sizeof link - 1);
     HOLDS(strcmp(link, name) == 0);
     CALL(ioctl(slave, TIOCSCTTY, 0));
-    // Keys.
+    // Keys that generate signals.
     struct termios modes;
     MUST(ioctl(slave, TCGETS, &modes));
     modes.c_lflag = ICANON | ISIG;
@@ -382,7 +382,7 @@ static void session(int master) {
     HOLDS(until_got(SIGINT, 2));
     CALL(ioctl(master, TIOCSIG, SIGKILL));
     CALL(ioctl(slave, TIOCSIG, SIGINT));
-    // A reader that is interrupted by a key, and is not restarted. (Who sends it cannot know when the other reads.)
+    // Ctrl-C interrupts a read. It is typed repeatedly, since the sender cannot know when the read starts.
     handle(SIGINT, 0);
     pid_t typist = CHILD({
         signal(SIGINT, SIG_IGN);
@@ -394,7 +394,7 @@ static void session(int master) {
     print_rest("interrupted", slave);
     kill(typist, SIGKILL);
     waitpid(typist, NULL, 0);
-    // The same, restarted.
+    // With SA_RESTART, the read is restarted instead.
     handle(SIGINT, SA_RESTART);
     typist = CHILD({
         for (int i = 0; i < 5; i++) {
@@ -415,7 +415,7 @@ static void session(int master) {
     signal(SIGCONT, SIG_DFL);
     struct gate gate = gate_new();
     int status;
-    // Reads: stopped, and goes on in the foreground.
+    // A background read stops the process, and completes once it is in the foreground.
     pid_t pid = CHILD({
         setpgid(0, 0);
         gate_open(&gate);
@@ -424,7 +424,7 @@ static void session(int master) {
     });
     gate_wait(&gate);
     stopped("reads", pid);
-    // (This process is of the foreground group, and so may.)
+    // Allowed, because this process is in the foreground group.
     CALL(tcsetpgrp(slave, pid));
     CALL(write(master, "line\r", 5));
     kill(pid, SIGCONT);
@@ -433,7 +433,7 @@ static void session(int master) {
     CALL(tcsetpgrp(slave, 999999));
     signal(SIGTTOU, SIG_IGN);
     HOLDS(tcsetpgrp(slave, getpid()) == 0);
-    // Ignored, blocked, handled.
+    // Background access with SIGTTIN and SIGTTOU ignored, blocked or handled.
     pid = CHILD({
         setpgid(0, 0);
         signal(SIGTTIN, SIG_IGN);
@@ -459,10 +459,10 @@ static void session(int master) {
         CALL(ioctl(slave, TCSBRK, 1));
         CALL(tcsetpgrp(slave, getpid()));
         printf("%d %d\n", got[SIGTTIN] == 1, got[SIGTTOU] == 3);
-        // Looking is allowed.
+        // Queries are allowed in the background.
         CALL(ioctl(slave, TCGETS, &modes));
         HOLDS(tcgetpgrp(slave) == getppid());
-        // Writing is allowed, unless the terminal says otherwise.
+        // Background writes are allowed unless TOSTOP is set.
         CALL(write(slave, "w", 1));
         modes.c_lflag |= TOSTOP;
         signal(SIGTTOU, SIG_IGN);
@@ -477,12 +477,12 @@ static void session(int master) {
         _exit(4);
     });
     wait_for("deaf", pid);
-    // Each comes when the kernel has got to it.
+    // The two bytes may arrive separately.
     char written[3] = "";
     for (size_t count = 0; count < 2;)
         count += MUST(read(master, written + count, 2 - count));
     printf("written: %s\n", written);
-    // Each that stops.
+    // Each of these calls stops a background process.
     for (int i = 0; i < 4; i++) {
         pid = CHILD({
             setpgid(0, 0);
@@ -506,7 +506,7 @@ static void session(int master) {
         wait_for("changes", pid);
         CALL(tcsetpgrp(slave, getpid()));
     }
-    // A whole group is stopped.
+    // A background read stops the whole process group.
     pid_t first = CHILD(setpgid(0, 0); gate_open(&gate); for (;;) pause());
     gate_wait(&gate);
     pid_t second = CHILD({
@@ -519,7 +519,7 @@ static void session(int master) {
     kill(-first, SIGKILL);
     wait_for("first", first);
     wait_for("second", second);
-    // An orphaned group is refused.
+    // An orphaned process group gets errors instead of being stopped.
     struct gate done = gate_new();
     pid = CHILD({
         pid_t parent = getpid();
@@ -547,7 +547,7 @@ static void session(int master) {
     CALL(tcgetpgrp(slave));
     CALL(ioctl(slave, TIOCSCTTY, 0));
     HOLDS(tcgetpgrp(slave) == getpid());
-    // Not a leader's.
+    // The same ioctls from a process that is not the session leader.
     pid = CHILD({
         CALL(ioctl(slave, TIOCSCTTY, 0));
         CALL(ioctl(slave, TIOCNOTTY, 0));
@@ -622,14 +622,14 @@ int main(void) {
     CALL(poll(&polled, 1, 5000));
     printf("%x\n", polled.revents);
     CALL(close(slave));
-    // By itself, so that it is nobody's group leader.
+    // Use a child, because a process group leader cannot call `setsid`.
     pid_t pid = CHILD({
         setsid();
         session(master);
     });
     close(master);
     wait_for("session", pid);
-    // A master of which a child has the last descriptor.
+    // A child holds the master's last descriptor.
     title("a child's master");
     master = MUST(posix_openpt(O_RDWR | O_NOCTTY));
     MUST(unlockpt(master));
@@ -648,7 +648,7 @@ int main(void) {
     printf("%x\n", polled.revents);
     print_rest("slave", slave);
     close(slave);
-    // Hung up from within, by who may.
+    // Hang up from the slave side with `vhangup`, which requires privileges.
     title("vhangup");
     master = MUST(posix_openpt(O_RDWR | O_NOCTTY));
     MUST(unlockpt(master));

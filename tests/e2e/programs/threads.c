@@ -1,4 +1,4 @@
-// Threads: who they are, how a process with several of them ends, executes, forks and waits in calls.
+// Threads: their ids, and how a multithreaded process exits, executes, forks and blocks in calls.
 #include "check.h"
 #include <linux/futex.h>
 #include <semaphore.h>
@@ -71,7 +71,7 @@ static void locking(void) {
     for (int i = 0; i < 4; i++)
         pthread_join(threads[i], NULL);
     printf("%ld\n", counter);
-    // Between processes, in shared memory; and a mutex whose owner dies.
+    // A process-shared semaphore, and a robust mutex whose owner dies.
     struct {
         sem_t semaphore;
         pthread_mutex_t robust;
@@ -134,7 +134,7 @@ static void *fork_here(void *unused) {
 
 static void start(void *(*body)(void *)) {
     pthread_t thread;
-    // Another thread, which waits in a call, has to go too.
+    // An extra thread that is blocked in a call must be terminated too.
     pthread_create(&thread, NULL, wait_in_read, NULL);
     pthread_create(&thread, NULL, body, NULL);
 }
@@ -204,7 +204,7 @@ static void signals(void) {
         else
             kill(getpid(), SIGUSR1);
         void *result;
-        // A signal to the process may have been left to this thread, which blocks it: then the other one takes it.
+        // This thread blocks the signal, so a process-directed signal must go to the other thread.
         pthread_join(thread, &result);
         printf("round %d: hits %d by %s, own %ld\n", round, (int)hits, taker == tid ? "the thread" : "another", (long)result);
     }
@@ -213,7 +213,8 @@ static void signals(void) {
     CALL(syscall(SYS_tkill, syscall(SYS_gettid), 0));
 }
 
-// Who wants to hear of its parent's end hears of that of the thread that has made it, and then of that of the next one.
+// The parent-death signal fires when the forking thread exits, and again when the thread that inherited the
+// child exits.
 static struct gate ready, told, begun;
 
 static void *make_child(void *unused) {
@@ -243,7 +244,7 @@ static void *stay(void *go) {
     exit(0);
 }
 
-// Ends all other threads, and then waits as `stay` does.
+// Calls `execve`, which kills all other threads, and then waits as `stay` does.
 static void *replace(void *go) {
     gate_wait(&begun);
     struct gate *gate = go;
@@ -253,7 +254,8 @@ static void *replace(void *go) {
     _exit(1);
 }
 
-// The child of a thread that ends by itself; of the first one, which leaves the others behind; of the first one, when another one executes a program.
+// Three cases: the forking thread returns; it is the main thread and exits before the others; or it is the
+// main thread and another thread calls `execve`.
 static void deserted(void *(*of)(void *)) {
     title("the maker's end");
     ready = gate_new();
@@ -286,12 +288,12 @@ static void *by_itself(void *unused) {
     CALL(setpriority(PRIO_PROCESS, 0, 7));
     pthread_barrier_wait(&barrier);
     pthread_barrier_wait(&barrier);
-    // Closes what it has in a table of its own.
+    // CLOSE_RANGE_UNSHARE gives this thread a private descriptor table.
     syscall(SYS_close_range, 100, ~0U, 2);
     return NULL;
 }
 
-// Calls that name a process take the number of any of its threads.
+// Calls that take a pid also accept the id of any of the process's threads.
 static void named(void) {
     title("named by the number of a thread");
     pthread_t thread;
@@ -308,7 +310,7 @@ static void named(void) {
     HOLDS(getpgid(other_tid) == getpgid(0) && getsid(other_tid) == getsid(0));
     pthread_barrier_wait(&barrier);
     pthread_join(thread, NULL);
-    // The thread's table goes when it has ended, which is after it could be joined.
+    // The thread's descriptor table is released only after the thread becomes joinable.
     for (int i = 0; i < 50; i++)
         usleep(1000);
     CALL(listen(kept, 1));

@@ -1,4 +1,4 @@
-// Timers of every kind, and threads that are signalled while they wait at home.
+// Timers of every kind, and signals to threads that are blocked in calls forwarded to home.
 #include "check.h"
 #include <sys/timerfd.h>
 #include <sys/timex.h>
@@ -103,7 +103,7 @@ struct waiter {
     struct gate done;
 };
 
-// Waits at home for a child that does not end by itself.
+// Blocks at home waiting for a child that never exits on its own.
 static void *wait_at_home(void *given) {
     struct waiter *waiter = given;
     waiter->tid = gettid();
@@ -143,7 +143,7 @@ static void at_home(void) {
             sigset_t set;
             sigemptyset(&set);
             sigaddset(&set, SIGUSR1);
-            // The first one cannot be made to block it from here: it has its own timer instead.
+            // The first waiter's signal mask cannot be changed from here, so signal the second directly.
             pthread_kill(second->thread, SIGUSR1);
         } else if (which == 3) {
             title("not at all");
@@ -195,11 +195,11 @@ int main(void) {
         }
         printf("code %d\n", seen.si_code);
     }
-    // A child has no timers of its parent.
+    // A child does not inherit its parent's timers.
     alarm(100);
     waitpid(CHILD(printf("child %d\n", alarm(0))), NULL, 0);
     printf("parent %d\n", alarm(0) > 90);
-    // A wait at home ends by the alarm.
+    // SIGALRM interrupts a wait at home.
     handle(SIGALRM, 0);
     struct gate never = gate_new();
     pid_t pid = CHILD(gate_wait(&never));

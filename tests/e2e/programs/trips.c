@@ -1,4 +1,4 @@
-// Does known numbers of operations, a group of them for every byte that comes through the FIFO "go".
+// Performs known numbers of operations, one batch for each byte read from the FIFO "go".
 #include "check.h"
 #include <sys/file.h>
 
@@ -59,7 +59,7 @@ int main(void) {
     next("seen");
     look();
     next("seen again");
-    // After two of them it is known, however slow this is.
+    // Two create-and-lock sequences train the node's lock prediction, however slowly they run.
     make_locked("first", 2);
     next("known");
     make_locked("locked", COUNT);

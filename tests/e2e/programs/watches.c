@@ -1,4 +1,4 @@
-// Watching files: what is changed by this process, by a child, by nobody.
+// inotify: events for changes by this process and by a child, and no events otherwise.
 #include "check.h"
 #include <sys/epoll.h>
 #include <sys/inotify.h>
@@ -45,7 +45,7 @@ static void print_mask(uint32_t mask) {
             printf(" %s", bits[i].name);
 }
 
-// Prints events until one has all bits of `last` and this name.
+// Prints events until one has all the bits of `last` and the given name.
 static void until(uint32_t last, const char *name) {
     char buffer[4096] __attribute__((aligned(8)));
     uint32_t cookie = 0;
@@ -148,7 +148,7 @@ int main(void) {
     until(IN_ACCESS, "");
     close(fd);
     until(IN_CLOSE_NOWRITE, "");
-    // Nobody looks in between: what is seen is the order in which it was done.
+    // Events that are not read between operations must still appear in order.
     write_file("order", "some text");
     watch("order", IN_ALL_EVENTS);
     for (int i = 0; i < 5; i++) {
@@ -174,7 +174,7 @@ int main(void) {
     MUST(inotify_add_watch(other, "folder", IN_CREATE | IN_ONESHOT));
     pid_t child = CHILD(usleep(50000); write_file("folder/later", ""));
     char buffer[512] __attribute__((aligned(8)));
-    // That the watch is no more comes with the event, or by itself for a reader who is quick.
+    // IN_IGNORED arrives with the event, or separately if the reader is fast.
     for (uint32_t seen = 0; !(seen & IN_IGNORED);) {
         ssize_t count = MUST(read(other, buffer, sizeof buffer));
         for (char *at = buffer; at < buffer + count;) {

@@ -1,4 +1,4 @@
-// Writes to files: where they go, what they give, and what becomes of errors.
+// File writes: offsets, return values and error reporting.
 #include "check.h"
 
 static char bytes[1 << 20];
@@ -136,7 +136,7 @@ int main(void) {
             broken++;
     }
     printf("%d broken, %d %d %d %d\n", broken, next[0], next[1], next[2], next[3]);
-    // In which order they came, nobody has promised.
+    // Remove the log, since the order of its lines is nondeterministic.
     MUST(unlink("log"));
 
     title("killed");

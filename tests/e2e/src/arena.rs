@@ -1,4 +1,4 @@
-//! The place of one test: its directories, environment, network, agent and node.
+//! The per-test fixture: directories, environment, network, agent and node.
 
 use std::ffi::OsString;
 use std::fs;
@@ -24,14 +24,14 @@ use crate::{Mode, Place, product, programs, tools};
 
 const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
-/// Seconds for which sessions wait for a lost connection, unless a test says otherwise.
+/// Default number of seconds that a session waits for a reconnection.
 const LINK_GRACE: &str = "2";
-/// The ordinary user, which needs no entry in `/etc/passwd`.
+/// Uid of the unprivileged test user, which needs no entry in `/etc/passwd`.
 const USER: u32 = 64123;
-/// For agent and node to start or stop.
+/// Timeout for the agent or a node to start or stop.
 const DAEMON_BOUND: Duration = Duration::from_secs(10);
 
-/// What to run in an [`Arena`].
+/// A command to run in an [`Arena`].
 #[derive(Clone, Debug)]
 pub struct Job {
     pub arguments: Vec<OsString>,
@@ -51,17 +51,17 @@ impl Job {
     }
 }
 
-/// Directories, environment, network, agent and node of one test. Its parts go when it does.
+/// The directories, environment, network, agent and node of one test. All are cleaned up on drop.
 pub struct Arena {
     base: PathBuf,
     mode: Mode,
     network: Option<Network>,
     node: Option<Running>,
-    /// More of them, which home trusts as `node2` and so on.
+    /// Additional node daemons, which home knows as `node2` and so on.
     more_nodes: Vec<Running>,
-    /// A relay that fails connections, by which home reaches the node.
+    /// An optional proxy between home and the node that injects faults or latency.
     relay: Option<Running>,
-    /// As `AFIELD_LINK_GRACE_SECONDS`.
+    /// Value of `AFIELD_LINK_GRACE_SECONDS`.
     grace: &'static str,
     /// The values of `AFIELD_CPU_WITHOUT` at home and on the node.
     masked_features: Option<(&'static str, &'static str)>,
@@ -111,7 +111,7 @@ impl Arena {
         arena
     }
 
-    /// Makes a folder that belongs to whoever is at home.
+    /// Creates a directory owned by home's user.
     pub fn make_folder(&self, path: &Path) {
         let private = path.ends_with("run") || path.ends_with("node-run");
         let mode = if private { 0o700 } else { 0o755 };
@@ -125,41 +125,41 @@ impl Arena {
     }
 
     pub fn bin(&self) -> &'static Path {
-        // A test makes few arenas, and every caller wants to keep this beside a mutable borrow.
+        // Leaked, because callers hold the path across mutable borrows and a test creates few arenas.
         Box::leak(self.base.join("bin").into_boxed_path())
     }
 
-    /// The scratch directory of the runs.
+    /// The working directory of jobs.
     pub fn work(&self) -> PathBuf {
         self.base.join("work")
     }
 
-    /// The folder with the agent's sockets.
+    /// The directory that holds the agent's sockets.
     pub fn runtime(&self) -> PathBuf {
         self.base.join("run")
     }
 
-    /// The folder for configuration (`XDG_CONFIG_HOME`).
+    /// Home's configuration directory (`XDG_CONFIG_HOME`).
     pub fn config(&self) -> PathBuf {
         self.base.join("config")
     }
 
-    /// The same for the node's side.
+    /// The node's configuration directory (`XDG_CONFIG_HOME`).
     pub fn node_config(&self) -> PathBuf {
         self.base.join("node-config")
     }
 
-    /// The folder with what the node keeps of homes' files.
+    /// The directory of the node's on-disk content cache.
     pub fn node_cache(&self) -> PathBuf {
         self.base.join("node-cache/afield/contents")
     }
 
-    /// Puts this into the node's configuration; for nodes that are started afterwards.
+    /// Writes the node's `config.toml`. Affects only nodes started afterwards.
     pub fn configure_node(&self, text: &str) {
         self.put(&self.node_config().join("afield"), "config.toml", text);
     }
 
-    /// `afield` with these arguments as whoever runs the node, as a job.
+    /// Builds a job that runs `afield` with the node's configuration and directories.
     pub fn afield_at_node(&self, arguments: &[&str]) -> Job {
         let mut job = self.afield(arguments);
         job.environment = vec![
@@ -170,7 +170,7 @@ impl Arena {
         job
     }
 
-    /// The fingerprint of the key that `afield key` shows or makes.
+    /// Runs `afield key`, which creates the key if needed, and returns its fingerprint.
     pub fn fingerprint(&self, mut key: Job) -> String {
         key.arguments.extend(["key".into(), "--fingerprint".into()]);
         let outcome = self.run(&key);
@@ -178,18 +178,18 @@ impl Arena {
         outcome.output().trim().to_owned()
     }
 
-    /// Has home and node trust each other's keys.
+    /// Makes home and the node trust each other's keys.
     pub fn introduce(&self, address: &str) {
         let (home, node) = (
             self.fingerprint(self.afield(&[])),
             self.fingerprint(self.afield_at_node(&[])),
         );
         self.trust(address, &node);
-        // Several nodes are on one busy machine.
+        // Use normal priority, since several nodes share one busy machine.
         self.admit(&format!("priority=normal {home} the home\n"));
     }
 
-    /// Has home trust whoever has this key at an address, and nobody else.
+    /// Makes `key` at `address` home's only trusted node.
     pub fn trust(&self, address: &str, key: &str) {
         self.put(
             &self.config().join("afield"),
@@ -198,12 +198,12 @@ impl Arena {
         );
     }
 
-    /// Puts these lines into the file of homes that the node admits.
+    /// Replaces the node's `authorized_homes` with `lines`.
     pub fn admit(&self, lines: &str) {
         self.put(&self.node_config().join("afield"), "authorized_homes", lines);
     }
 
-    /// Puts a file in place at once.
+    /// Writes a file atomically.
     fn put(&self, folder: &Path, name: &str, text: &str) {
         if !folder.exists() {
             self.make_folder(folder);
@@ -230,21 +230,23 @@ impl Arena {
         self.masked_features = Some((at_home, on_node));
     }
 
-    /// Has sessions wait for so many seconds for a lost connection.
+    /// Sets the number of seconds that sessions wait for a reconnection.
     pub fn set_grace(&mut self, seconds: &'static str) {
         self.grace = seconds;
     }
 
-    /// Pulls the cable between home and node, or puts it back; in the modes that have one. Nobody is told: what is sent is lost.
+    /// Takes the network between home and the node down or up, in TCP modes. While it is down, packets are
+    /// dropped silently.
     pub fn set_cable(&self, carries: bool) {
         if let Some(network) = &self.network {
             network.set_cable(carries);
         }
     }
 
-    /// Puts a relay between home and the node, which has been started: every few hundred milliseconds a connection has one of these
-    /// faults: `cut`, `stall` (of one direction, for up to a second), `hole` (one connection stays half-open), `damage` (something comes
-    /// again, or is changed). All of them come to the node from changing addresses.
+    /// Inserts a fault-injecting proxy between home and the running node. Every few hundred milliseconds a
+    /// connection suffers one of `faults`: `cut`, `stall` (one direction, for about a second at most), `hole`
+    /// (one connection stays half-open) or `damage` (data is duplicated or corrupted). The source address
+    /// alternates between connections.
     pub fn start_relay(&mut self, faults: &[&str]) {
         let script = include_str!("relay.py");
         let [near, _] = HOME_ADDRESSES;
@@ -258,7 +260,7 @@ impl Arena {
         self.go_through(&job);
     }
 
-    /// Puts a relay between home and the node, which has been started: everything takes so much longer, each way.
+    /// Inserts a proxy between home and the running node that adds `delay` in each direction.
     pub fn start_delay(&mut self, delay: Duration) {
         let [near, _] = HOME_ADDRESSES;
         let addresses = [
@@ -271,7 +273,7 @@ impl Arena {
         self.go_through(&job);
     }
 
-    /// Starts a relay, by which home reaches the node from now on.
+    /// Starts a proxy through which home reaches the node from now on.
     fn go_through(&mut self, job: &Job) {
         let relay = self.start(job);
         self.watch.forget_session(relay.pid());
@@ -284,7 +286,7 @@ impl Arena {
         self.trust(&self.node_address(), &node);
     }
 
-    /// Ends the relay: no connection can be made any more.
+    /// Kills the proxy, so that home can no longer connect.
     pub fn stop_relay(&mut self) {
         if let Some(relay) = self.relay.take() {
             if let Some(pid) = Pid::from_raw(relay.pid()) {
@@ -294,7 +296,7 @@ impl Arena {
         }
     }
 
-    /// The words that send a command afield.
+    /// Returns the `afield run … --` prefix that runs a command on this mode's node.
     pub fn prefix(&self) -> Vec<OsString> {
         let mut words = vec![self.bin().join("afield").into(), "run".into()];
         if self.mode.place == Place::Tcp {
@@ -304,11 +306,12 @@ impl Arena {
         words
     }
 
-    /// Puts a program of `programs/` into [`Arena::bin`].
+    /// Installs a program from `programs/` in [`Arena::bin`].
     pub fn install_program(&self, name: &'static str) {
         crate::programs::install(name, false, self.bin());
         if self.mode.user {
-            // As somebody who compiles it has it. What another user has just made may be about to change.
+            // Make the user own it, as after compiling it: another user's new file is treated as likely to
+            // change.
             let (program, own) = (self.bin().join(name), self.bin().join("own"));
             let status = Command::new("install")
                 .args([format!("--owner={USER}"), format!("--group={USER}")])
@@ -320,7 +323,7 @@ impl Arena {
         }
     }
 
-    /// `afield` with these arguments, as a job.
+    /// Builds a job that runs `afield` with these arguments.
     pub fn afield(&self, arguments: &[&str]) -> Job {
         let mut job = Job::new(Duration::from_secs(30));
         job.arguments.push(self.bin().join("afield").into());
@@ -328,7 +331,7 @@ impl Arena {
         job
     }
 
-    /// `afield run` of a shell script, on this mode's node, as a job.
+    /// Builds a job that runs a shell script on this mode's node.
     pub fn afield_script(&self, script: &str) -> Job {
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = self.prefix();
@@ -336,7 +339,7 @@ impl Arena {
         job
     }
 
-    /// Whoever is at home in this mode, in its network namespace.
+    /// Returns the user and namespaces with which home's processes start in this mode.
     fn at_home(&self) -> Surroundings {
         Surroundings {
             user: self.mode.user.then_some(USER),
@@ -364,7 +367,8 @@ impl Arena {
         command
             .env("PATH", tools::PATH)
             .env("HOME", self.base.join("home"))
-            // The one category that differs from the C locale. With `LANG` each process would open a dozen files for the others.
+            // The only category that differs from the C locale. With `LANG`, each process would open a dozen
+            // more files.
             .env("LC_CTYPE", "C.UTF-8")
             .env("SCALE", crate::rounds("1", "10"))
             .env("SHARED", programs::cache());
@@ -405,7 +409,7 @@ impl Arena {
         )
     }
 
-    /// Starts a job at home on a terminal of its own, in this folder.
+    /// Starts a job at home on a new pseudo-terminal, in `folder`.
     pub fn open_terminal(&self, job: &Job, folder: &Path, size: (u16, u16)) -> Terminal {
         let mut command = self.command(job);
         command.current_dir(folder);
@@ -416,12 +420,12 @@ impl Arena {
         Terminal::start(command, &surroundings, &self.watch, size)
     }
 
-    /// Runs a job at home to its end.
+    /// Runs a job at home and waits for it to exit.
     pub fn run(&self, job: &Job) -> Outcome {
         self.start(job).wait()
     }
 
-    /// Runs a job in a fresh scratch directory, after `setup`, and reads what it left there.
+    /// Runs `setup` and then a job in a fresh scratch directory, and snapshots the resulting files.
     pub(crate) fn run_fresh(&mut self, setup: &str, job: &Job) -> Outcome {
         let start = SystemTime::now();
         self.remove_scratch();
@@ -456,7 +460,7 @@ impl Arena {
         self.run(&job).expect_exit(0);
     }
 
-    /// Panics, with all that is known, if the test left anything behind.
+    /// Stops the agent and nodes, and panics with their logs if the test left anything behind.
     #[track_caller]
     pub fn expect_clean(&mut self) {
         let report = self.finish();
@@ -471,7 +475,7 @@ impl Arena {
         self.start_node_in(namespaces, &address);
     }
 
-    /// Starts the node daemon where it sees the mounts of another process.
+    /// Starts the node daemon in the mount namespace of `process`.
     pub fn start_node_with_mounts_of(&mut self, process: u32) {
         let network = self.network.as_ref().expect("a mode with a network");
         let mounts = fs::File::open(format!("/proc/{process}/ns/mnt")).expect("the process lives");
@@ -481,7 +485,7 @@ impl Arena {
         self.start_node_in(namespaces, &address);
     }
 
-    /// Starts more node daemons beside the first one, each with a key and directories of its own.
+    /// Starts `count` additional node daemons, each with its own key and directories.
     pub fn start_more_nodes(&mut self, count: u16) {
         let namespaces = self.network.as_ref().expect("a mode with a network").node.clone();
         let home = self.fingerprint(self.afield(&[]));
@@ -540,7 +544,7 @@ impl Arena {
             .collect()
     }
 
-    /// Starts a node daemon beside the home, at this address.
+    /// Starts a node daemon at `address` in home's network namespace.
     pub fn start_node_at(&mut self, address: &str) {
         self.start_node_in(self.at_home().namespaces, address);
     }
@@ -564,7 +568,7 @@ impl Arena {
             &self.watch,
             job.timeout,
         );
-        // No job: the marker in its environment is enough to find it.
+        // The daemon is not a job; its environment marker is enough to find it.
         self.watch.forget_session(node.pid());
         if !node.says("listening on ", Instant::now() + DAEMON_BOUND) {
             let is_alive = node.is_alive();
@@ -593,7 +597,7 @@ impl Arena {
         self.trust(&self.node_address(), &node);
     }
 
-    /// Tells the node daemon to end, if there is one, and says what it left behind.
+    /// Stops the node daemons with `SIGTERM` and reports any leftovers.
     pub fn stop_node(&mut self) -> Vec<String> {
         let mut report = Vec::new();
         for node in self
@@ -626,18 +630,18 @@ impl Arena {
         report
     }
 
-    /// The agent, if there is one.
+    /// Returns this test's agent process, if it is running.
     pub fn agent(&self) -> Option<Process> {
         let is_agent = |process: &Process| process.is_afield() && process.command_line.contains(" agent");
         self.watch.all().into_iter().find(is_agent)
     }
 
-    /// The node daemon, if there is one.
+    /// Returns the pid of the first node daemon, if it was started.
     pub fn node_pid(&self) -> Option<i32> {
         self.node.as_ref().map(Running::pid)
     }
 
-    /// Stops agent and node, and says what they left behind.
+    /// Stops the agent and nodes, and reports any leftovers.
     pub fn finish(&mut self) -> Vec<String> {
         let mut report = Vec::new();
         if self.agent().is_some() {
@@ -664,7 +668,7 @@ impl Arena {
             self.watch.kill_all();
         }
         report.extend(self.dirt());
-        // A job that stands still for seconds is none that fails.
+        // A stall of several seconds does not fail a job, so check the log for one.
         let log = fs::read_to_string(self.runtime().join("agent.log")).unwrap_or_default();
         let held_up = log
             .lines()
@@ -673,8 +677,8 @@ impl Arena {
         report
     }
 
-    /// A job that was killed may leave children, as natively; they come to their own ends. While there are any, the agent
-    /// does not let itself be stopped.
+    /// Waits for the children of killed jobs to exit by themselves. The agent refuses to stop while any
+    /// remain.
     pub fn wait_for_orphans(&self) {
         let until = Instant::now() + DAEMON_BOUND;
         let mut pace = Pace::new();
@@ -687,7 +691,7 @@ impl Arena {
         }
     }
 
-    /// Mounts, sockets and temporary files that should not be there when nothing runs.
+    /// Lists mounts, sockets and temporary files that should not exist once everything has stopped.
     pub fn dirt(&self) -> Vec<String> {
         let mut report = Vec::new();
         let mounts = fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted");
@@ -718,7 +722,7 @@ impl Arena {
         report
     }
 
-    /// What agent and node wrote down, for a report.
+    /// Returns the last lines of the agent's and node's logs, for a failure report.
     pub(crate) fn logs(&self) -> String {
         let mut text = String::new();
         for folder in ["run", "node-run"] {
@@ -738,7 +742,7 @@ impl Arena {
         text
     }
 
-    /// Keeps the directories if that was asked for, and says where.
+    /// Preserves the directories if `AFIELD_E2E_KEEP` is set, and returns a note with their path.
     pub(crate) fn keep_if_wanted(&mut self) -> String {
         if std::env::var_os("AFIELD_E2E_KEEP").is_none() {
             return String::new();

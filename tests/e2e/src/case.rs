@@ -1,4 +1,4 @@
-//! A case: what to run, and how its two runs are compared.
+//! Differential test cases: the command to run, and how its native and afield runs are compared.
 
 use std::time::Duration;
 
@@ -6,24 +6,24 @@ use crate::arena::{Arena, Job};
 use crate::run::{Ended, Outcome};
 use crate::{Mode, Place, compare, programs, tools};
 
-/// What a job reads.
+/// The standard input of a job.
 #[derive(Clone, Debug)]
 pub enum Stdin {
     Null,
-    /// A pipe that holds these bytes and then ends.
+    /// A pipe that delivers these bytes and then EOF.
     Pipe(Vec<u8>),
 }
 
-/// Makes equal what differs from run to run.
+/// Normalizes output that varies between runs.
 type Mask = fn(&[u8]) -> Vec<u8>;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
-    /// A script that runs afield as a whole.
+    /// A script that runs entirely on the node.
     Guest { shell: &'static str, script: String },
-    /// A script of the home, in which `$AF` in front of a command sends that command afield.
+    /// A script that runs at home. Commands prefixed with `$AF` run on the node.
     Home { shell: &'static str, script: String },
-    /// A program of `programs/`, run afield.
+    /// A program from `programs/` that runs on the node.
     Program {
         name: &'static str,
         is_static: bool,
@@ -31,19 +31,19 @@ pub(crate) enum Body {
     },
 }
 
-/// One program or script, run natively and afield in fresh identical directories.
+/// A program or script that is run natively and under afield, in identical fresh directories.
 #[derive(Clone, Debug)]
 pub struct Case {
     pub(crate) body: Body,
     pub(crate) stdin: Stdin,
-    /// Run at home before each run, natively, in the same directory.
+    /// A script that runs natively in the working directory before each run.
     pub(crate) setup: String,
     pub(crate) tools: Vec<&'static str>,
     pub(crate) paths: Vec<String>,
-    /// Programs of `programs/` that the script calls by `$BIN/name`.
+    /// Programs from `programs/` that the script calls as `$BIN/name`.
     pub(crate) programs: Vec<&'static str>,
     pub(crate) timeout: Duration,
-    /// Applied to both outputs before they are compared.
+    /// Normalization applied to both outputs before they are compared.
     pub(crate) mask: Option<Mask>,
     /// Files of which only the presence, type and mode are compared.
     pub(crate) volatile: Vec<&'static str>,
@@ -64,7 +64,7 @@ impl Case {
         }
     }
 
-    /// A script of `sh`, which runs afield as a whole.
+    /// Creates a case that runs an `sh` script entirely on the node.
     pub fn guest(script: &str) -> Self {
         Self::new(Body::Guest {
             shell: "sh",
@@ -72,7 +72,7 @@ impl Case {
         })
     }
 
-    /// A script of `bash`, which runs afield as a whole.
+    /// Creates a case that runs a `bash` script entirely on the node.
     pub fn guest_bash(script: &str) -> Self {
         Self::new(Body::Guest {
             shell: "bash",
@@ -81,7 +81,7 @@ impl Case {
         .tools(&["bash"])
     }
 
-    /// A script of `sh` that runs at home; `$AF command` runs the command afield.
+    /// Creates a case that runs an `sh` script at home; `$AF command` runs the command on the node.
     pub fn home(script: &str) -> Self {
         Self::new(Body::Home {
             shell: "sh",
@@ -89,7 +89,7 @@ impl Case {
         })
     }
 
-    /// A script of `bash` that runs at home; `$AF command` runs the command afield.
+    /// Creates a case that runs a `bash` script at home; `$AF command` runs the command on the node.
     pub fn home_bash(script: &str) -> Self {
         Self::new(Body::Home {
             shell: "bash",
@@ -98,7 +98,7 @@ impl Case {
         .tools(&["bash"])
     }
 
-    /// `programs/NAME.c`.
+    /// Creates a case that runs `programs/NAME.c` on the node.
     pub fn program(name: &'static str) -> Self {
         Self::new(Body::Program {
             name,
@@ -107,7 +107,7 @@ impl Case {
         })
     }
 
-    /// `programs/NAME.c`, linked statically.
+    /// Creates a case that runs `programs/NAME.c`, linked statically, on the node.
     pub fn static_program(name: &'static str) -> Self {
         Self::new(Body::Program {
             name,
@@ -138,7 +138,7 @@ impl Case {
         self
     }
 
-    /// A file or folder that has to be there.
+    /// Skips the case unless `path` exists.
     pub fn needs(mut self, path: &str) -> Self {
         self.paths.push(path.to_owned());
         self
@@ -167,12 +167,13 @@ impl Case {
     }
 }
 
-/// Runs a case in a mode and panics with a report if the two runs can be told apart.
+/// Runs a case natively and in `mode`, and panics with a report if the runs differ.
 pub fn check(name: &str, case: &Case, mode: Mode) {
     check_with(name, case, mode, |_| (), |_| Vec::new());
 }
 
-/// The same, but `prepare` has its way with the arena when the node runs, and `look` adds to the report at the end.
+/// Like `check`, but calls `prepare` once the node is running, and `look` at the end to report additional
+/// failures.
 pub fn check_with(
     name: &str,
     case: &Case,
@@ -232,7 +233,7 @@ pub fn check_with(
     let mut report = compare::differences(case, &first, &second);
     report.extend(look(&arena));
     let left = arena.finish();
-    // What hung was killed, and could not clean up.
+    // A run that hung was killed and could not clean up.
     if first.ended != Ended::Never && second.ended != Ended::Never {
         report.extend(left);
     }

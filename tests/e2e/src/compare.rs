@@ -1,4 +1,4 @@
-//! Telling two runs apart.
+//! Compares the outcomes of two runs.
 
 use std::path::Path;
 
@@ -6,12 +6,12 @@ use crate::case::Case;
 use crate::run::Outcome;
 use crate::tree::{Content, Entry};
 
-/// How many lines or files of a difference are shown.
+/// Maximum number of differing lines or files that are shown.
 const SHOWN: usize = 20;
-/// How many lines of an output are compared line by line.
+/// Maximum number of output lines that are diffed.
 const LINES_MAX: usize = 1000;
 
-/// Everything in which two runs of a case differ; empty if nothing.
+/// Lists all differences between two runs of a case.
 pub(crate) fn differences(case: &Case, first: &Outcome, second: &Outcome) -> Vec<String> {
     let mut report = Vec::new();
     report.extend(first.trouble.iter().map(|text| format!("- {text}")));
@@ -32,7 +32,7 @@ pub(crate) fn differences(case: &Case, first: &Outcome, second: &Outcome) -> Vec
     report
 }
 
-/// The lines in which two texts differ, each with the equal line before it.
+/// Returns a line diff with one line of leading context, or `None` if the texts are equal.
 fn lines(one: &[u8], other: &[u8]) -> Option<String> {
     if one == other {
         return None;
@@ -44,7 +44,7 @@ fn lines(one: &[u8], other: &[u8]) -> Option<String> {
             .collect()
     };
     let (mut one, mut other) = (split(one), split(other));
-    // Enough to show; what follows is reported once the beginning is mended.
+    // Later differences show up once the earlier ones are fixed.
     one.truncate(LINES_MAX);
     other.truncate(LINES_MAX);
     let (mut at, mut at_other) = (0, 0);
@@ -78,7 +78,7 @@ fn lines(one: &[u8], other: &[u8]) -> Option<String> {
     Some(text.join("\n"))
 }
 
-/// How many lines the rests of two texts from given lines on have in common.
+/// Computes the length of the longest common subsequence for every pair of suffixes.
 fn common_lengths(one: &[String], other: &[String]) -> Vec<Vec<u16>> {
     let mut common = vec![vec![0; other.len() + 1]; one.len() + 1];
     for at in (0..one.len()).rev() {

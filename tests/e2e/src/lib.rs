@@ -1,7 +1,7 @@
-//! The harness of the end-to-end suite: each [`Case`] runs natively and afield, and everything that can be seen of
-//! the two runs is compared: output, exit status, and the tree of files left behind.
+//! The end-to-end test harness. Each [`Case`] runs natively and under afield, and the output, exit status and
+//! resulting file tree of the two runs are compared.
 //!
-//! `tests/*.rs` hold the cases, as data, one module per family. A case becomes one test per [`Mode`]:
+//! `tests/*.rs` define the cases as data, one module per family. A case becomes one test per [`Mode`]:
 //!
 //! ```text
 //! cargo test --release -p afield-e2e -- shell::                     # a family
@@ -9,22 +9,23 @@
 //! cargo test --release -p afield-e2e -- --include-ignored           # the long run: all modes, and many more rounds
 //! ```
 //!
-//! Without `--include-ignored` cases run on a node across a network, and loops have a few rounds ([`rounds`]). Scripts and
-//! programs multiply their rounds by `$SCALE`, which is 10 in the long run and otherwise 1.
+//! Without `--include-ignored`, cases run on a node over TCP, and loops have few iterations ([`rounds`]).
+//! Scripts and programs multiply their iteration counts by `$SCALE`, which is 10 in the long run and 1
+//! otherwise.
 //!
 //! | environment | meaning |
 //! |---|---|
-//! | `AFIELD_BIN` | the program under test; otherwise it is built by cargo |
-//! | `AFIELD_LOG` | what programs of afield write to their logs, which failed cases show the ends of |
-//! | `AFIELD_E2E_KEEP` | keep the directories of failed cases, and say where they are |
-//! | `AFIELD_E2E_NATIVE` | run each case natively twice instead: shows whether the case itself gives the same result each time |
-//! | `AFIELD_E2E_SHOW` | print what each case gives natively (with `-- --nocapture`) |
-//! | `AFIELD_E2E_SECONDS` | give no run more time than this |
+//! | `AFIELD_BIN` | the program under test; by default it is built with cargo |
+//! | `AFIELD_LOG` | afield's log filter; failed cases show the end of each log |
+//! | `AFIELD_E2E_KEEP` | keep the directories of failed cases and print their paths |
+//! | `AFIELD_E2E_NATIVE` | run each case natively twice, to check that it is deterministic |
+//! | `AFIELD_E2E_SHOW` | print each case's native output (with `-- --nocapture`) |
+//! | `AFIELD_E2E_SECONDS` | upper limit on the timeout of each run |
 //! | `AFIELD_E2E_CONFORMANCE` | where `tests/install --long` puts fsx and pjdfstest |
-//! | `AFIELD_E2E_SEED` | the seed of the tests that choose at random, or `new` for one that nobody has tried |
-//! | `AFIELD_FILES_CACHE` | passed on: whether nodes keep what they know of files |
-//! | `AFIELD_PTRACE_SCOPE` | passed on: what is taken for `kernel.yama.ptrace_scope` |
-//! | `CI` | `true`: what cannot run here is a failure, not a skip |
+//! | `AFIELD_E2E_SEED` | seed for randomized tests, or `new` for a fresh one |
+//! | `AFIELD_FILES_CACHE` | passed to afield: whether nodes cache files |
+//! | `AFIELD_PTRACE_SCOPE` | passed to afield: the value assumed for `kernel.yama.ptrace_scope` |
+//! | `CI` | if `true`, a test that cannot run fails instead of being skipped |
 
 use std::sync::LazyLock;
 
@@ -60,34 +61,34 @@ pub fn rounds<T>(short: T, long: T) -> T {
     if *IS_LONG { long } else { short }
 }
 
-/// Where the computing of a case is done.
+/// Where a case executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// No afield at all (`AFIELD_E2E_NATIVE`).
+    /// Without afield (`AFIELD_E2E_NATIVE`).
     Native,
-    /// `afield run` without a configuration: the agent's own node.
+    /// On the embedded node, which `afield run` uses without a configuration.
     Embedded,
     /// A node daemon in another network namespace, reached over TCP.
     Tcp,
 }
 
-/// Where a case runs, and as whom.
+/// Where a case runs, and as which user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mode {
     pub place: Place,
-    /// As an ordinary user where the suite is run by root. (Who is no root runs it as himself.)
+    /// Whether to run as an unprivileged user. Has no effect unless the suite runs as root.
     pub user: bool,
 }
 
 impl Mode {
-    /// The mode of a test that compares two runs.
+    /// Returns the mode for a differential test, honouring `AFIELD_E2E_NATIVE`.
     pub fn of_case(place: Place, user: bool) -> Self {
         let is_native = std::env::var_os("AFIELD_E2E_NATIVE").is_some();
         let place = if is_native { Place::Native } else { place };
         Self { place, user }
     }
 
-    /// Whether a test can run in this mode; says so if it cannot.
+    /// Returns whether a test can run in this mode, and reports a skip if not.
     pub fn is_wanted(self, test: &str) -> bool {
         self.place != Place::Tcp || need(test, "ip")
     }
@@ -116,7 +117,7 @@ macro_rules! cases {
     };
 }
 
-/// As [`cases!`], for what needs a node on another machine: `name::tcp` alone.
+/// Like [`cases!`], for cases that need a remote node: generates only `name::tcp`.
 #[macro_export]
 macro_rules! far_cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -130,7 +131,8 @@ macro_rules! far_cases {
     )* };
 }
 
-/// As [`cases!`], but as an ordinary user where the suite is run by root: `name::tcp_user`, and the rest for the long run.
+/// Like [`cases!`], but the short run uses an unprivileged user (`name::tcp_user`). The other modes are part
+/// of the long run.
 #[macro_export]
 macro_rules! user_cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -147,8 +149,8 @@ macro_rules! user_cases {
     )* };
 }
 
-/// As [`user_cases!`], but nothing is left to the long run: for the few cases in which root and others differ, or by which one sees
-/// that each place works.
+/// Like [`user_cases!`], but all modes are part of the short run. For smoke tests and the few cases in which
+/// root behaves differently.
 #[macro_export]
 macro_rules! every_place {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -165,7 +167,7 @@ macro_rules! every_place {
     )* };
 }
 
-/// As [`cases!`], for the long run alone.
+/// Like [`cases!`], but only for the long run.
 #[macro_export]
 macro_rules! long_cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -180,7 +182,7 @@ macro_rules! long_cases {
     )* };
 }
 
-/// Turns functions of a [`Mode`] into tests, as [`user_cases!`] does cases: `function in name;` gives
+/// Turns functions that take a [`Mode`] into the same tests as [`user_cases!`]: `function in name;` generates
 /// `name::tcp_user` and so on.
 #[macro_export]
 macro_rules! modes {
@@ -204,7 +206,7 @@ macro_rules! modes {
     };
 }
 
-/// As [`modes!`], for what holds only of a node on another machine.
+/// Like [`modes!`], for tests that need a remote node.
 #[macro_export]
 macro_rules! far_modes {
     ($($function:ident in $name:ident;)*) => { $(

@@ -1,6 +1,6 @@
-//! Making equal what differs from run to run.
+//! Normalizes output that varies between runs.
 
-/// Replaces each number of three or more digits, as process numbers are.
+/// Replaces each number of three or more digits, such as a pid, with `N`.
 pub fn numbers(bytes: &[u8]) -> Vec<u8> {
     let mut masked = Vec::with_capacity(bytes.len());
     for run in bytes.chunk_by(|left, right| left.is_ascii_digit() == right.is_ascii_digit()) {
@@ -8,7 +8,7 @@ pub fn numbers(bytes: &[u8]) -> Vec<u8> {
             masked.extend_from_slice(run);
             continue;
         }
-        // Bash, for one, gives pids as much room as five digits need.
+        // Drop the padding too: bash, for example, pads pids to five columns.
         while masked.ends_with(b"  ") {
             masked.pop();
         }
@@ -17,7 +17,7 @@ pub fn numbers(bytes: &[u8]) -> Vec<u8> {
     masked
 }
 
-/// Replaces each occurrence of some bytes.
+/// Replaces each occurrence of `from` with `to`.
 pub fn replace(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
     let mut replaced = Vec::with_capacity(bytes.len());
     let mut rest = bytes;
@@ -30,7 +30,7 @@ pub fn replace(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
     replaced
 }
 
-/// Replaces each run of digits, points and blanks.
+/// Replaces each run of digits, dots and spaces with `#`.
 pub fn figures(bytes: &[u8]) -> Vec<u8> {
     let is_figure = |byte: u8| byte.is_ascii_digit() || b". ".contains(&byte);
     let mut masked = Vec::with_capacity(bytes.len());

@@ -1,4 +1,4 @@
-//! A home and a node on one machine: two network namespaces and a cable between them.
+//! Simulates a home and a node on one machine, with two network namespaces and a veth pair.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -13,19 +13,19 @@ use crate::process::Pace;
 use crate::sys::{Surroundings, prepare};
 use crate::tools;
 
-/// The node's address on the cable.
+/// The node's address on the veth link.
 pub(crate) const NODE_ADDRESS: &str = "10.77.0.2";
 
-/// Home's addresses on it.
+/// Home's addresses on the veth link.
 pub(crate) const HOME_ADDRESSES: [&str; 2] = ["10.77.0.1", "10.77.0.3"];
 
-/// Two network namespaces, joined by a pair of `veth` devices; without a way out.
+/// Two network namespaces joined by a `veth` pair, with no external connectivity.
 ///
-/// Root makes them directly. An ordinary user gets a user namespace around both, in which it appears as root.
+/// Root creates them directly. An unprivileged user gets a user namespace around both, in which it is root.
 pub(crate) struct Network {
     pub home: Vec<(i32, Arc<OwnedFd>)>,
     pub node: Vec<(i32, Arc<OwnedFd>)>,
-    /// Processes that keep the namespaces alive; they end with the network.
+    /// Processes that keep the namespaces alive until the network is dropped.
     _holders: [Holder; 2],
 }
 
@@ -35,7 +35,7 @@ struct Holder {
 }
 
 impl Holder {
-    /// A `cat` that waits on a pipe, in new namespaces.
+    /// Starts a `cat` that blocks on a pipe, in new namespaces.
     fn new(surroundings: &Surroundings) -> Self {
         let mut command = Command::new("cat");
         command
@@ -110,12 +110,13 @@ impl Network {
         }
     }
 
-    /// Has the node's end of the cable carry what is sent, or lose it in both directions without a word.
+    /// Sets the node's veth device up or down. While it is down, packets are silently lost in both
+    /// directions.
     pub fn set_cable(&self, carries: bool) {
         let state = if carries { "up" } else { "down" };
         configure(&self.node, &format!("link set cable {state}\n"));
         if carries {
-            // The kernel would go on saying for a while that there is no way to neighbours who did not answer.
+            // Flush failed neighbour entries, which would keep the node unreachable for a while.
             configure(&self.home, "neigh flush dev cable\n");
         }
     }
@@ -168,7 +169,7 @@ pub(crate) fn is_listening(pid: i32, port: u16, bound: Duration) -> bool {
     false
 }
 
-/// Where a server on loopback can listen: on an address that no other test uses, so that nobody gets its port meanwhile.
+/// Returns a free port on a loopback address unique to this test, so that no other test can take it first.
 pub fn free_address() -> String {
     static COUNT: AtomicU8 = AtomicU8::new(0);
     let [.., high, low] = std::process::id().to_be_bytes();

@@ -1,4 +1,4 @@
-//! Finding what a test has started, wherever it hides: by `/proc`, an environment marker, and session numbers.
+//! Finds the processes that a test has started, through `/proc`, an environment marker and session IDs.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,24 +13,25 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 /// The variable that marks everything a test starts; its value is the test's directory.
 pub(crate) const MARKER: &str = "AFIELD_E2E";
 
-/// How often a condition is looked at again.
+/// Basic polling interval.
 pub(crate) const STEP: Duration = Duration::from_millis(5);
 
-/// Pauses between looks that cost more than a glance: longer and longer ones, so that who waits long leaves the processors to what it waits for.
+/// Exponential backoff for expensive polls, so that a long wait does not take CPU time from the processes
+/// under test.
 #[derive(Debug)]
 pub struct Pace(Duration);
 
-/// The longest of them.
+/// Maximum backoff interval.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 impl Pace {
-    /// Begins with a short one.
+    /// Starts at the shortest interval.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         Self(STEP)
     }
 
-    /// Pauses.
+    /// Sleeps, then lengthens the interval.
     pub fn pause(&mut self) {
         std::thread::sleep(self.0);
         self.0 = (self.0 * 5 / 4).min(PAUSE_MAX);
@@ -47,21 +48,21 @@ pub struct Process {
     /// Arguments, joined by spaces.
     pub command_line: String,
     pub executable: PathBuf,
-    /// Its number in the innermost pid namespace, if that is not the suite's.
+    /// Pid in the innermost pid namespace, if that differs from the suite's.
     pub inner_pid: Option<i32>,
 }
 
-/// `/proc/PID/stat`.
+/// Fields of `/proc/PID/stat`.
 struct Stat {
     comm: String,
     parent: i32,
     session: i32,
-    /// In ticks since the machine started.
+    /// Start time in clock ticks since boot.
     started: u64,
 }
 
 impl Stat {
-    /// `None` for a process that has gone or is a zombie.
+    /// Reads `/proc/PID/stat`. Returns `None` if the process is gone or a zombie.
     fn read(pid: i32) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
@@ -80,14 +81,15 @@ impl Stat {
     }
 }
 
-/// No process of a test is older than the suite.
+/// Start time of the suite. Older processes cannot belong to a test.
 static SUITE_STARTED: LazyLock<u64> = LazyLock::new(|| {
     let suite = Stat::read(std::process::id() as i32);
     suite.expect("a process finds itself in /proc").started
 });
 
 impl Process {
-    /// Whether it is this process, or comes from it: a node's sessions are children of its daemon, and have sessions of their own.
+    /// Returns whether this process is `ancestor`, its descendant or in its session. Ancestry matters because
+    /// a node's session processes call `setsid`.
     pub fn is_below(&self, ancestor: i32) -> bool {
         let mut pid = self.pid;
         while pid > 1 && pid != ancestor {
@@ -130,27 +132,27 @@ impl Process {
         })
     }
 
-    /// A program's half on the node.
+    /// Returns whether this process is a guest on a node.
     pub fn is_guest(&self) -> bool {
         self.inner_pid.is_some_and(|pid| pid != 1) && !self.is_looker()
     }
 
-    /// Who has the node's kernel look at files: of a world, like its first process.
+    /// Returns whether this is a sandbox's revalidation helper.
     pub fn is_looker(&self) -> bool {
         self.inner_pid.is_some() && self.comm == "afield-looker"
     }
 
-    /// The first process of a world.
+    /// Returns whether this is a sandbox's init.
     pub fn is_init(&self) -> bool {
         self.inner_pid == Some(1)
     }
 
-    /// A process of afield's own, on either side, that runs no program: deputies, agent, node, sessions.
+    /// Returns whether this is an afield process outside a sandbox: a deputy, agent, node daemon or session.
     pub fn is_afield(&self) -> bool {
         self.inner_pid.is_none() && self.executable.file_name().is_some_and(|name| name == "afield")
     }
 
-    /// Whether one of its threads waits for what is typed: in a `read` of a terminal.
+    /// Returns whether any thread of the process is blocked reading a terminal.
     pub fn awaits_keys(&self) -> bool {
         self.has_thread_in(|call, file| {
             let link = fs::read_link(format!("/proc/{}/fd/{file}", self.pid)).unwrap_or_default();
@@ -158,7 +160,7 @@ impl Process {
         })
     }
 
-    /// Whether one of its threads waits until something can be read or written.
+    /// Returns whether any thread of the process is blocked in `select` or `poll`.
     pub fn awaits_readiness(&self) -> bool {
         let calls = [
             libc::SYS_select,
@@ -169,7 +171,8 @@ impl Process {
         self.has_thread_in(|call, _| calls.contains(&call))
     }
 
-    /// Whether one of its threads waits in a call whose number and first argument are such.
+    /// Returns whether any thread is blocked in a system call whose number and first argument satisfy
+    /// `is_such`.
     fn has_thread_in(&self, is_such: impl Fn(i64, u64) -> bool) -> bool {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid))
             .into_iter()
@@ -187,16 +190,16 @@ impl Process {
             .any(|(number, argument)| is_such(number, argument))
     }
 
-    /// Processor time of a living process so far, in ticks.
+    /// Returns the CPU time of a live process, in clock ticks.
     pub fn ticks(&self) -> u64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).expect("the process lives");
         let (_, fields) = stat.rsplit_once(')').expect("a name in parentheses");
-        // The twelfth and thirteenth after the state's.
+        // `utime` and `stime`, fields 14 and 15 in proc(5).
         let times = fields.split_ascii_whitespace().skip(11).take(2);
         times.map(|time| time.parse::<u64>().expect("a number")).sum()
     }
 
-    /// What it has open, in the table of whichever thread has most.
+    /// Lists the process's open files, from the thread with the largest descriptor table.
     pub fn open_files(&self) -> Vec<PathBuf> {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid))
             .into_iter()
@@ -218,7 +221,7 @@ impl Process {
         }
     }
 
-    /// Everything that tells where each thread hangs.
+    /// Appends each thread's state, signals, system call and kernel stack, for diagnosing hangs.
     fn describe(&self, text: &mut String) {
         let _ = writeln!(
             text,
@@ -262,11 +265,11 @@ impl Process {
     }
 }
 
-/// Whose a process is. That never changes.
+/// The owner of a process, which never changes.
 enum Owner {
-    /// It is older than the suite.
+    /// The process is older than the suite.
     Machine,
-    /// It has this marker in its environment.
+    /// The process belongs to the test with this environment marker.
     Test(Vec<u8>),
 }
 
@@ -284,11 +287,11 @@ impl Owner {
     }
 }
 
-/// Sees all processes that belong to one test.
+/// Finds all processes that belong to one test.
 #[derive(Clone, Debug)]
 pub struct Watch {
     marker: Vec<u8>,
-    /// Sessions of the jobs that have not been accounted for yet.
+    /// Session IDs of the jobs that have not been waited for.
     sessions: Arc<Mutex<Vec<i32>>>,
 }
 
@@ -323,9 +326,10 @@ impl Watch {
             .collect()
     }
 
-    /// Whether a process is this test's. Tests ask this all the time, of every process of the machine, so owners are cached.
+    /// Returns whether a process belongs to this test. Owners are cached, because tests poll this for every
+    /// process on the machine.
     fn owns(&self, pid: i32, inode: u64, sessions: &[i32]) -> bool {
-        /// The key has the inode of `/proc/PID`, which is new when a pid is reused.
+        /// Cached owners, keyed by pid and the inode of `/proc/PID`, which changes when a pid is reused.
         static OWNERS: LazyLock<Mutex<HashMap<(i32, u64), Owner>>> = LazyLock::new(Mutex::default);
         let is_own = |owner: &Owner| matches!(owner, Owner::Test(marker) if *marker == self.marker);
         if let Some(owner) = OWNERS.lock().unwrap().get(&(pid, inode)) {
@@ -334,19 +338,19 @@ impl Watch {
         let Some(stat) = Stat::read(pid) else {
             return false;
         };
-        // Without a marker it may be about to execute a program with one.
+        // Do not cache: a process without a marker may be about to execute a program with one.
         let Some(owner) = Owner::of(pid, &stat) else {
             return sessions.contains(&stat.session);
         };
         let is_own = is_own(&owner);
-        // `readdir` gives 1 where it cannot make the inode.
+        // `readdir` reports inode 1 if it cannot instantiate the entry.
         if inode != 1 {
             OWNERS.lock().unwrap().insert((pid, inode), owner);
         }
         is_own
     }
 
-    /// Waits until no process of this test satisfies `condition`. Returns those that still do when `bound` is over.
+    /// Waits until no process of this test satisfies `condition`. Returns those that still do after `bound`.
     pub fn until_none(&self, bound: Duration, condition: impl Fn(&Process) -> bool) -> Vec<Process> {
         let deadline = Instant::now() + bound;
         let mut pace = Pace::new();
@@ -374,7 +378,7 @@ impl Watch {
         }
     }
 
-    /// What each process and thread of this test waits for.
+    /// Describes where each process and thread of this test is blocked.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for process in self.all() {
@@ -383,7 +387,7 @@ impl Watch {
         text
     }
 
-    /// Ends everything that this test has started.
+    /// Kills every process that this test has started.
     pub(crate) fn kill_all(&self) {
         for session in self.sessions.lock().unwrap().iter() {
             if let Some(group) = Pid::from_raw(*session) {

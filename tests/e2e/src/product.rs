@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The `afield` to test: `AFIELD_BIN`, or what cargo builds beside this test (nothing, if it is fresh already).
+/// Returns the `afield` binary to test: `AFIELD_BIN`, or else a release build, which cargo updates if needed.
 pub(crate) fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| match std::env::var_os("AFIELD_BIN") {
@@ -23,7 +23,8 @@ fn build() -> PathBuf {
     let target = triple.parent().expect("cargo's layout");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    // What cargo says of this test's package. Build scripts that look at it would run once more, and all that needs them be built again.
+    // Remove the variables that describe this test's package. Build scripts that read them would rerun and
+    // trigger rebuilds.
     let of_test = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(of_test) {
@@ -49,8 +50,8 @@ fn build() -> PathBuf {
     triple.join("release/afield")
 }
 
-/// Puts `file` into `folder` without ever holding it open for writing here: a thread that forks meanwhile would keep it
-/// open, and it could not be executed ("text file busy").
+/// Links or copies `file` into `folder` without opening it for writing in this process. A concurrent fork
+/// would inherit the descriptor, and executing the file would fail with `ETXTBSY`.
 pub(crate) fn install(file: &Path, folder: &Path, name: &str) {
     let to = folder.join(name);
     if std::fs::hard_link(file, &to).is_err() {

@@ -1,4 +1,4 @@
-//! Small programs of `programs/`, compiled when they are first needed.
+//! Compiles the helper programs in `programs/` on first use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use crate::product;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs");
 
-/// Puts the program of `programs/NAME.c` into `folder`. Compiles it unless an earlier test or run has.
+/// Installs `programs/NAME.c` in `folder`, compiling it unless the cached binary is current.
 pub(crate) fn install(name: &str, is_static: bool, folder: &Path) {
     let file = cache().join(if is_static {
         format!("{name}.static")
@@ -22,7 +22,7 @@ pub(crate) fn install(name: &str, is_static: bool, folder: &Path) {
     if modified(&file) <= last_change(&source) {
         compile(&source, is_static, &file);
     }
-    // Not by closing it: a child of another thread may have the descriptor for a moment.
+    // Unlock explicitly: another thread's child may briefly hold the descriptor.
     lock.unlock().expect("it is locked");
     product::install(&file, folder, name);
 }
@@ -31,7 +31,7 @@ fn modified(file: &Path) -> Option<SystemTime> {
     file.metadata().and_then(|metadata| metadata.modified()).ok()
 }
 
-/// When this source or any header has last changed.
+/// Returns the latest modification time of `source` and all headers.
 fn last_change(source: &Path) -> Option<SystemTime> {
     let files = fs::read_dir(SOURCES).expect("they are in the checkout").flatten();
     files
@@ -41,7 +41,7 @@ fn last_change(source: &Path) -> Option<SystemTime> {
         .max()
 }
 
-/// What cases have compiled, beside the test itself. Jobs know it as `$SHARED`.
+/// Returns the cache directory for compiled programs, next to the test binary. Jobs see it as `$SHARED`.
 pub(crate) fn cache() -> PathBuf {
     let test = std::env::current_exe().expect("a test knows its own path");
     let family = test.file_name().expect("a name").to_owned();
@@ -50,11 +50,11 @@ pub(crate) fn cache() -> PathBuf {
     cache
 }
 
-/// Others of the same tests may run what `file` was before: it is replaced, never written.
+/// Compiles `source` and atomically replaces `file`, which concurrent tests may be executing.
 fn compile(source: &Path, is_static: bool, file: &Path) {
     let fresh = file.with_extension(format!("{}.new", std::process::id()));
     let mut command = Command::new("cc");
-    // Threads that are cancelled unwind their stacks, as those of C++ and Rust do.
+    // With `-fexceptions`, cancelled threads unwind their stacks as in C++ and Rust.
     command.args(["-std=gnu17", "-O1", "-fexceptions", "-pthread", "-o"]);
     command.arg(&fresh).arg(source).arg("-lm");
     if is_static {

@@ -1,11 +1,11 @@
-//! A small generator (SplitMix64), so that a seed replays a run.
+//! A small random number generator (SplitMix64), so that a seed reproduces a run.
 
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// From `AFIELD_E2E_SEED`: a number, or `new` for one that nobody has tried. Without it, each test has its own that
-    /// is always the same, so that what fails is what was changed; new ones are for searching.
+    /// Seeds from `AFIELD_E2E_SEED`: a number, or `new` for a fresh seed when hunting for bugs. By default
+    /// each test has a fixed seed, so that failures come from code changes.
     pub fn seeded(test: &str) -> Self {
         let seed = match std::env::var("AFIELD_E2E_SEED").as_deref() {
             Ok("new") => std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64,
@@ -18,7 +18,7 @@ impl Random {
         Self(seed)
     }
 
-    /// From this seed.
+    /// Creates a generator with the given seed.
     pub fn from_seed(seed: u64) -> Self {
         Self(seed)
     }
@@ -31,12 +31,12 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`.
+    /// Returns a random number below `bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.number() % bound
     }
 
-    /// One of `items`, if there is one.
+    /// Returns a random element, or `None` if `items` is empty.
     pub fn choose<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         if items.is_empty() {
             None

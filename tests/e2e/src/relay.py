@@ -1,5 +1,5 @@
-# A relay between a home and a node that fails connections: see relay.rs.
-# Arguments: address and port to listen on, the node's address and port, then what goes wrong.
+# A fault-injecting proxy between a home and a node; see `start_relay` in arena.rs. Arguments: listening
+# address and port, the node's address and port, then the faults.
 import asyncio, random, socket, sys
 
 near, near_port, far, far_port, faults = sys.argv[1], int(sys.argv[2]), sys.argv[3], int(sys.argv[4]), sys.argv[5:]
@@ -7,10 +7,10 @@ sources = [near, "10.77.0.3"]
 count = 0
 
 
-# Bytes of a direction that are passed on as they are, among them the handshake.
+# Initial bytes in each direction that are never corrupted. They include the handshake.
 SOUND = 8192
 
-# After so many bytes of a direction a session has begun.
+# Bytes in one direction after which the session counts as established.
 BEGUN = 256 << 10
 
 
@@ -58,18 +58,18 @@ async def serve(reader, writer):
     pumps = [asyncio.create_task(pump(*way)) for way in ways]
 
     async def fail():
-        # The first connection carries the first words; a session that has not begun may fail. One that does much is not waited for until it
-        # has done all.
+        # Spare the first connection's handshake, which is not retried. Start the faults early on a busy
+        # session, before it finishes its work.
         if number == 1:
             await asyncio.wait([asyncio.create_task(begun.wait())], timeout=1.0)
         else:
             await asyncio.sleep(0.1 + chance.random() * 0.4)
         if "hole" in faults and number == 3:
-            # Half-open: nothing passes, and nobody is told.
+            # Half-open: nothing passes, and neither side is notified.
             for gate in gates:
                 gate.clear()
             return
-        # For good, one way or both; the others that come are sound.
+        # Block the first connection permanently, in one or both directions. Later ones work.
         for fault, closed in ("deaf", gates[:1]), ("mute", gates[1:]), ("silent", gates):
             if fault in faults and number == 1:
                 for gate in closed:

@@ -1,4 +1,4 @@
-//! One run of a command: its output, its end, and what to say when it does not end.
+//! Runs a command, collects its output and exit status, and diagnoses hangs.
 
 use std::fmt;
 use std::io::{Read, Write as _};
@@ -24,7 +24,7 @@ pub enum Ended {
         number: i32,
         core: bool,
     },
-    /// Not at all, within the time it had.
+    /// The process did not exit before its timeout.
     Never,
 }
 
@@ -52,16 +52,16 @@ impl fmt::Display for Ended {
     }
 }
 
-/// All that can be seen of a run.
+/// The observable results of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub stdout: Vec<u8>,
     pub stderr: Vec<u8>,
     pub ended: Ended,
-    /// From before its setup to after its end: times of files in between are not compared.
+    /// The period from before setup until after exit. File timestamps within it are not compared.
     pub window: (SystemTime, SystemTime),
     pub tree: Tree,
-    /// What no run may do: hang, hold its output open, leave processes.
+    /// Problems that fail any test: a hang, output held open, or leftover processes.
     pub trouble: Vec<String>,
 }
 
@@ -76,13 +76,13 @@ impl Outcome {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
-    /// Panics unless the run ended with this exit status and without trouble.
+    /// Panics unless the run exited with `code` and `trouble` is empty.
     #[track_caller]
     pub fn expect_exit(&self, code: i32) {
         self.expect(Ended::Exit(code));
     }
 
-    /// Panics unless the run died of this signal, without a core and without trouble.
+    /// Panics unless the run was killed by this signal without a core dump and `trouble` is empty.
     #[track_caller]
     pub fn expect_signal(&self, number: i32) {
         self.expect(Ended::Signal { number, core: false });
@@ -120,7 +120,7 @@ impl Collector {
         Self { bytes, thread }
     }
 
-    /// What has come so far, and whether the stream has ended. Waits for the end until `deadline`.
+    /// Waits for EOF until `deadline`. Returns the output so far and whether EOF was reached.
     fn finish(self, deadline: Instant) -> (Vec<u8>, bool) {
         while !self.thread.is_finished() && Instant::now() < deadline {
             std::thread::sleep(STEP);
@@ -140,7 +140,7 @@ pub struct Running {
     deadline: Instant,
 }
 
-/// How long output may stay open, and processes may stay, after the job's end.
+/// How long output may stay open, and processes may remain, after a job exits.
 const GRACE: Duration = Duration::from_secs(5);
 
 impl Running {
@@ -166,7 +166,7 @@ impl Running {
         if let (Stdin::Pipe(bytes), Some(mut pipe)) = (stdin, child.stdin.take()) {
             let bytes = bytes.clone();
             std::thread::spawn(move || {
-                // The job may not want to read it all.
+                // The job may not read all its input.
                 let _ = pipe.write_all(&bytes);
             });
         }
@@ -184,14 +184,14 @@ impl Running {
         self.child.id() as i32
     }
 
-    /// Whether the job has not ended yet. It is left to be waited for.
+    /// Returns whether the job is still running, without reaping it.
     pub fn is_alive(&self) -> bool {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         let found = waitid(WaitId::Pid(Pid::from_child(&self.child)), options);
         found.expect("the child is ours").is_none()
     }
 
-    /// What the job has written to standard output so far.
+    /// Returns the job's standard output so far.
     pub fn output_so_far(&self) -> Vec<u8> {
         self.stdout.bytes.lock().unwrap().clone()
     }
@@ -199,7 +199,7 @@ impl Running {
     /// Whether the job writes `text` before the deadline.
     pub(crate) fn says(&self, text: &str, deadline: Instant) -> bool {
         loop {
-            // Asked before what there is is looked at: it may be the last thing that the job does.
+            // Check for EOF before reading, since the text may be the job's last output.
             let is_over = Instant::now() > deadline || self.stdout.thread.is_finished();
             if String::from_utf8_lossy(&self.output_so_far()).contains(text) {
                 return true;
@@ -221,13 +221,13 @@ impl Running {
         );
     }
 
-    /// Waits for the end of a process that has been killed and is no job whose leavings are looked for.
+    /// Reaps a killed helper process, without checking for leftovers.
     pub fn reap(mut self) {
         let _ = self.child.wait();
         self.watch.forget_session(self.pid());
     }
 
-    /// Waits for the end, and kills everything if it does not come in time.
+    /// Waits for the job to exit. On timeout, kills all processes of the test.
     pub fn wait(mut self) -> Outcome {
         let pid = self.pid();
         let mut trouble = Vec::new();
@@ -251,8 +251,8 @@ impl Running {
                 "output is still held open {GRACE:?} after the end, perhaps by one of:\n{who}"
             ));
         }
-        // Deputies are in the job's session, guests in another pid namespace. Whose guest it is shows only when no other
-        // job runs.
+        // Deputies are in the job's session. Guests are in another pid namespace and can be attributed to
+        // this job only if no other is running.
         let is_alone = self.watch.sessions_count() == 1;
         let is_left = |process: &Process| process.session == pid || is_alone && process.is_guest();
         let left = self.watch.until_none(GRACE, is_left);

@@ -1,6 +1,7 @@
-//! What several families work on.
+//! Sample inputs shared by several test families.
 
-/// The setup of a project of a dozen files in C in `p/`, with a library, a program, generated code and a test.
+/// Script that creates a C project of a dozen files in `p/`, with a library, a program, generated code and a
+/// test.
 pub const PROJECT: &str = r#"
 mkdir p && cd p
 for i in 1 2 3 4 5 6 7 8 9 10; do

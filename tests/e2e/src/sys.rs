@@ -1,4 +1,4 @@
-//! What a child does between `fork` and `exec`: only system calls, nothing that allocates.
+//! Child setup between `fork` and `exec`. It uses only system calls and must not allocate.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -6,16 +6,16 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
-/// The surroundings in which a child starts.
+/// The user, namespaces and terminal with which a child starts.
 #[derive(Clone, Default)]
 pub(crate) struct Surroundings {
     /// Become this user (and the group of the same number), without supplementary groups.
     pub user: Option<u32>,
     /// Enter these namespaces: `(clone flag, descriptor)`.
     pub namespaces: Vec<(i32, Arc<OwnedFd>)>,
-    /// Make new namespaces, after those were entered.
+    /// `CLONE_NEW*` flags of the namespaces to create after entering `namespaces`.
     pub unshare: i32,
-    /// Standard input is a terminal, which becomes the session's own.
+    /// Whether standard input becomes the controlling terminal.
     pub terminal: bool,
 }
 
@@ -63,7 +63,7 @@ fn check(result: i64) -> io::Result<()> {
     }
 }
 
-/// Writes `text` and, if there is an id, `ID 1` after it.
+/// Writes `text` to `path`, followed by `ID 1` if `id` is given.
 fn map(path: &std::ffi::CStr, text: &[u8], id: Option<u32>) -> io::Result<()> {
     let mut line = [0_u8; 32];
     let mut length = text.len();
@@ -87,7 +87,7 @@ fn map(path: &std::ffi::CStr, text: &[u8], id: Option<u32>) -> io::Result<()> {
     calls::write_file(path, &line[..length])
 }
 
-/// The system calls themselves, each safe because its arguments are.
+/// Safe wrappers for the system calls.
 mod calls {
     use super::*;
 
@@ -97,7 +97,7 @@ mod calls {
     }
 
     pub fn own_terminal() -> i64 {
-        // SAFETY: takes numbers.
+        // SAFETY: integers only.
         i64::from(unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })
     }
 
@@ -106,7 +106,7 @@ mod calls {
         unsafe { libc::umask(0o022) };
     }
 
-    /// Takes back what the suite was started with, also for the two signals that the C library keeps for itself.
+    /// Resets all signal dispositions to the default, including the two signals that libc reserves.
     pub fn default_signals() {
         let action = [0_u64; 4];
         for signal in 1..=64 {
@@ -149,8 +149,8 @@ mod calls {
     }
 
     pub fn become_user(user: u32) -> i64 {
-        // SAFETY: an empty list of groups needs no memory. Losing root makes a process undumpable, which would take its own
-        // entries in `/proc` away from it.
+        // SAFETY: an empty group list needs no memory. Dropping root clears the dumpable flag, which would
+        // deny the process access to its own `/proc` entries.
         unsafe {
             let groups = libc::setgroups(0, std::ptr::null());
             let group = libc::setresgid(user, user, user);
@@ -161,7 +161,8 @@ mod calls {
     }
 
     pub fn write_file(path: &std::ffi::CStr, bytes: &[u8]) -> io::Result<()> {
-        // SAFETY: the path is terminated, the buffer is as long as said, and the descriptor is closed again.
+        // SAFETY: the path is NUL-terminated, the buffer has the stated length, and the descriptor is closed
+        // again.
         unsafe {
             let descriptor = libc::open(path.as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
             check(i64::from(descriptor))?;

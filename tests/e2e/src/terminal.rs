@@ -1,5 +1,5 @@
-//! Programs on a terminal: a pseudo-terminal whose screen and modes are watched, and two of them, one native and one
-//! afield, that are given the same keys and have to come to show the same.
+//! Terminal tests: a pseudo-terminal with an emulated screen, and a pair of them (native and afield) that
+//! receive the same keys and must reach the same state.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -22,7 +22,7 @@ use crate::run::Ended;
 use crate::sys::{Surroundings, prepare};
 use crate::{Mode, Place, mask, programs, tools};
 
-/// For a screen to become what is awaited.
+/// Timeout for a screen to reach the expected state.
 const BOUND: Duration = Duration::from_secs(60);
 
 /// A terminal, and the job that was started on it.
@@ -30,20 +30,20 @@ pub struct Terminal {
     master: fs::File,
     screen: Arc<Mutex<vt100::Parser>>,
     reader: JoinHandle<()>,
-    /// While it is open the reader reads.
+    /// Closing this pipe stops the reader thread.
     reading: OwnedFd,
     child: Child,
     watch: Watch,
 }
 
-/// What can be seen of a terminal.
+/// A snapshot of a terminal's visible state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Look {
     /// Text, attributes and cursor.
     formatted: Vec<u8>,
     /// Size, cursor, and the modes of the screen.
     summary: String,
-    /// The modes of the line.
+    /// The termios settings.
     modes: String,
 }
 
@@ -73,7 +73,7 @@ impl Terminal {
         let child = command
             .spawn()
             .unwrap_or_else(|error| panic!("cannot start {program:?}: {error}"));
-        // It has descriptors of the terminal too, which would keep it from being hung up.
+        // `command` also holds terminal descriptors, which would prevent a hangup.
         drop((command, slave));
         watch.add_session(child.id() as i32);
         let screen = Arc::new(Mutex::new(vt100::Parser::new(some(rows), some(columns), 0)));
@@ -97,7 +97,7 @@ impl Terminal {
         self.child.id() as i32
     }
 
-    /// Types.
+    /// Types `keys` on the terminal.
     pub fn keys(&self, keys: &str) {
         let typed = (&self.master).write_all(keys.as_bytes());
         typed.expect("a terminal takes a few keys");
@@ -126,7 +126,7 @@ impl Terminal {
         rows.nth(row.into()).unwrap_or_default()
     }
 
-    /// Waits until somebody on it waits for keys.
+    /// Waits until a process in the terminal's session is blocked reading from it.
     #[track_caller]
     pub fn until_awaited(&self) {
         let session = self.pid();
@@ -139,7 +139,7 @@ impl Terminal {
         );
     }
 
-    /// All that can be seen now.
+    /// Takes a snapshot of the terminal.
     pub fn look(&self) -> Look {
         let parser = self.parser();
         let screen = parser.screen();
@@ -161,7 +161,7 @@ impl Terminal {
         }
     }
 
-    /// The modes of the line.
+    /// Formats the terminal's termios settings.
     pub fn modes(&self) -> String {
         match tcgetattr(&self.master) {
             Ok(modes) => format!(
@@ -176,12 +176,12 @@ impl Terminal {
         }
     }
 
-    /// The terminal's foreground group.
+    /// The terminal's foreground process group.
     pub fn foreground(&self) -> Option<i32> {
         tcgetpgrp(&self.master).ok().map(|group| group.as_raw_pid())
     }
 
-    /// Waits until it shows this.
+    /// Waits until the screen contains `text`.
     #[track_caller]
     pub fn until(&self, text: &str) {
         let deadline = Instant::now() + BOUND;
@@ -195,7 +195,7 @@ impl Terminal {
         }
     }
 
-    /// Closes the terminal's own side: whoever is on it is hung up. Then as [`Terminal::wait`].
+    /// Hangs up by closing the master side, then behaves like [`Terminal::wait`].
     pub fn hang_up(self) -> (Ended, Vec<String>) {
         drop(self.reading);
         let _ = self.reader.join();
@@ -203,7 +203,7 @@ impl Terminal {
         wait_for(self.child, &self.watch)
     }
 
-    /// Waits for the end of the job: how it ended, and what it left behind.
+    /// Waits for the job to exit. Returns its status and a report of any leftovers.
     pub fn wait(self) -> (Ended, Vec<String>) {
         let outcome = wait_for(self.child, &self.watch);
         // Shown if the test fails.
@@ -226,7 +226,7 @@ fn size(rows: u16, columns: u16) -> Winsize {
     }
 }
 
-/// Reads until `end` is closed at its other side, or nobody has the terminal open any more.
+/// Feeds terminal output to the emulator until the pipe `end` or the slave side is closed.
 fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>) {
     let mut buffer = [0; 4096];
     loop {
@@ -273,10 +273,10 @@ fn wait_for(mut child: Child, watch: &Watch) -> (Ended, Vec<String>) {
     (ended, trouble)
 }
 
-/// Makes equal what differs from run to run.
+/// Normalizes output that varies between runs.
 type Mask = fn(&[u8]) -> Vec<u8>;
 
-/// What runs on the terminals of a [`Pair`].
+/// The command and settings for both terminals of a [`Pair`].
 #[derive(Clone, Debug)]
 pub struct Session {
     command: Vec<String>,
@@ -284,14 +284,14 @@ pub struct Session {
     programs: Vec<&'static str>,
     environment: Vec<(&'static str, &'static str)>,
     size: (u16, u16),
-    /// Applied to what is seen before it is compared.
+    /// Normalization applied to the screens before they are compared.
     mask: Mask,
-    /// The command is home's, and sends afield what has `$AF` in front.
+    /// Whether the command runs at home, with only `$AF`-prefixed commands on the node.
     is_home: bool,
 }
 
 impl Session {
-    /// A command that is afield itself.
+    /// Runs `command` on the node.
     pub fn guest(command: &[&str]) -> Self {
         Self {
             command: command.iter().map(|word| (*word).to_owned()).collect(),
@@ -304,12 +304,12 @@ impl Session {
         }
     }
 
-    /// An interactive bash afield.
+    /// Runs an interactive bash on the node.
     pub fn bash() -> Self {
         Self::guest(&["bash", "--norc", "--noprofile", "-i"])
     }
 
-    /// An interactive bash at home, in which `$AF` in front of a command sends that afield.
+    /// Runs an interactive bash at home. Commands prefixed with `$AF` run on the node.
     pub fn home_bash() -> Self {
         Self {
             is_home: true,
@@ -317,7 +317,7 @@ impl Session {
         }
     }
 
-    /// Run in the folder before the command, at home.
+    /// Sets a script that runs natively in the working directory before the command.
     pub fn setup(mut self, script: &str) -> Self {
         self.setup = script.to_owned();
         self
@@ -329,7 +329,7 @@ impl Session {
         self
     }
 
-    /// Of numbers on the screen only the place is compared.
+    /// Ignores the values of numbers when comparing screens.
     pub fn only_layout(mut self) -> Self {
         self.mask = mask::figures;
         self
@@ -341,7 +341,7 @@ impl Session {
     }
 }
 
-/// Two terminals with the same on them, the second afield if the mode says so.
+/// Two terminals that run the same command, one natively and one in the mode under test.
 pub struct Pair {
     pub arena: Arena,
     pub native: Terminal,
@@ -351,12 +351,12 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// `None` if something that is needed is not there.
+    /// Starts both terminals. Returns `None` if a required tool is missing.
     pub fn open(mode: Mode, test: &str, session: &Session, needs: &[&str]) -> Option<Self> {
         Self::open_with(mode, test, session, needs, |_| ())
     }
 
-    /// The same, but `prepare` has its way with the arena when the node runs.
+    /// Like `open`, but calls `prepare` once the node is running.
     pub fn open_with(
         mode: Mode,
         test: &str,
@@ -378,7 +378,7 @@ impl Pair {
             arena.start_node();
             prepare(&mut arena);
         }
-        // Names of one length, so that what shows them does not differ in layout.
+        // The names have equal length, so that screens that show them have the same layout.
         let folders = ["native", "afield"].map(|name| arena.work().join(name));
         for folder in &folders {
             arena.make_folder(folder);
@@ -416,7 +416,7 @@ impl Pair {
         })
     }
 
-    /// Types on both.
+    /// Types `keys` on both terminals.
     pub fn keys(&self, keys: &str) {
         self.native.keys(keys);
         self.afield.keys(keys);
@@ -427,14 +427,14 @@ impl Pair {
         self.afield.resize(rows, columns);
     }
 
-    /// Waits until somebody on each of them waits for keys.
+    /// Waits until a process is blocked reading from each terminal.
     #[track_caller]
     pub fn until_awaited(&self) {
         self.native.until_awaited();
         self.afield.until_awaited();
     }
 
-    /// Waits until the program of this name, which both run, waits for something to become ready.
+    /// Waits until both instances of `program` are blocked in `select` or `poll`.
     #[track_caller]
     pub fn until_ready(&self, program: &str) {
         let runs = |process: &Process| process.comm == program && !process.is_afield();
@@ -454,7 +454,7 @@ impl Pair {
         }
     }
 
-    /// What is seen of both, without what differs from run to run.
+    /// Returns normalized snapshots of both terminals.
     fn looks(&self) -> [Look; 2] {
         let mut looks = [self.native.look(), self.afield.look()];
         let [native, afield] = &self.folders;
@@ -466,13 +466,13 @@ impl Pair {
         looks
     }
 
-    /// Waits until both show this, and nothing else that differs.
+    /// Waits until both terminals contain `text` and are identical.
     #[track_caller]
     pub fn until(&self, text: &str) {
         self.until_that(&format!("{text:?}"), |terminal| terminal.text().contains(text));
     }
 
-    /// Waits until the row with the cursor is this on both, and nothing else differs.
+    /// Waits until both terminals have `row` as the cursor row and are identical.
     #[track_caller]
     pub fn until_row(&self, row: &str) {
         self.until_that(&format!("a row {row:?}"), |terminal| {
@@ -480,14 +480,14 @@ impl Pair {
         });
     }
 
-    /// Waits until both show this, whatever else differs.
+    /// Waits until both terminals contain `text`, ignoring other differences.
     #[track_caller]
     pub fn until_both(&self, text: &str) {
         self.native.until(text);
         self.afield.until(text);
     }
 
-    /// Waits until something holds for both, and nothing that can be seen differs.
+    /// Waits until both terminals satisfy `holds` and are identical.
     #[track_caller]
     pub fn until_that(&self, what: &str, holds: impl Fn(&Terminal) -> bool) {
         let deadline = Instant::now() + BOUND;
@@ -527,7 +527,7 @@ impl Pair {
         report
     }
 
-    /// At a shell's prompt, types a line, and waits for text that only its output makes.
+    /// Types a line at the shell prompt and waits for `text`, which must appear only in its output.
     #[track_caller]
     pub fn line(&self, keys: &str, text: &str) {
         self.until_row("$");
@@ -536,14 +536,13 @@ impl Pair {
         self.until(text);
     }
 
-    /// Waits for both to end, and panics if they end differently, show something else at the end, or leave something
-    /// behind.
+    /// Waits for both jobs to exit. Panics if their statuses differ or they leave anything behind.
     #[track_caller]
     pub fn end(self) -> Ended {
         self.finish(Terminal::wait)
     }
 
-    /// Hangs both up, and goes on as [`Pair::end`].
+    /// Hangs up both terminals, then behaves like [`Pair::end`].
     #[track_caller]
     pub fn hang_up(self) -> Ended {
         self.finish(Terminal::hang_up)
@@ -555,7 +554,7 @@ impl Pair {
         let (native, mut report) = wait(self.native);
         let (afield, trouble) = wait(self.afield);
         report.extend(trouble);
-        // Whoever is hung up, by a server of terminals for example, ends in its own time.
+        // Processes that were hung up, for example by a terminal multiplexer, may take a while to exit.
         if self.arena.agent().is_some() {
             self.arena.wait_for_orphans();
         }
@@ -576,13 +575,14 @@ impl Pair {
         native
     }
 
-    /// The folders in which the two run, the native one first.
+    /// Returns both working directories, the native one first.
     pub fn folders(&self) -> &[PathBuf; 2] {
         &self.folders
     }
 }
 
-/// Turns functions of a [`Mode`] into tests: over TCP, and embedded for the long run. Attributes are for the test over TCP.
+/// Turns functions that take a [`Mode`] into tests: over TCP, and embedded in the long run. Attributes apply
+/// to the TCP test.
 #[macro_export]
 macro_rules! sessions {
     ($($(#[$attribute:meta])* $name:ident;)*) => { $(

@@ -1,14 +1,14 @@
-//! What a case needs of the machine.
+//! Checks for the external tools that tests need.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;
 
-/// Where programs are looked for, by the suite and by all that it runs.
+/// The `PATH` of the suite and of everything it runs.
 pub(crate) const PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
-/// Whether `tool` is there; if not, the test is skipped, which fails it under `CI=true`.
+/// Returns whether `tool` is installed. If not, the test is skipped, or fails under `CI=true`.
 pub fn need(test: &str, tool: &str) -> bool {
     static LISTED: Once = Once::new();
     LISTED.call_once(list_missing);
@@ -19,7 +19,7 @@ pub fn need(test: &str, tool: &str) -> bool {
     found
 }
 
-/// Lists all that is missing on this machine, before the first test that could need it.
+/// Prints all missing tools, before the first test that needs any.
 fn list_missing() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("install");
     let Ok(checked) = Command::new(script).arg("--check").output() else {
@@ -53,7 +53,7 @@ pub fn report_skip(test: &str, reason: &str) {
     let _ = std::io::stderr().write_all(format!("SKIP {test}: {reason}\n").as_bytes());
 }
 
-/// The path of a program, or of a file when its name holds a slash.
+/// Finds a program in `PATH`. A name that contains a slash is checked as a path.
 pub(crate) fn find(tool: &str) -> Option<PathBuf> {
     if tool.contains('/') {
         return Path::new(tool).exists().then(|| tool.into());

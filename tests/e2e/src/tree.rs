@@ -1,4 +1,4 @@
-//! What a run leaves in its directory.
+//! Snapshots of the files that a run leaves in its directory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -15,14 +15,14 @@ pub struct Tree(pub(crate) BTreeMap<PathBuf, Entry>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Type and permissions, as `st_mode` has them.
+    /// File type and permissions (`st_mode`).
     pub mode: u32,
     pub owner: (u32, u32),
     pub links: u64,
     pub device: u64,
-    /// In seconds and nanoseconds, unless it lies in the run.
+    /// Modification time in seconds and nanoseconds, or `None` if it falls within the run.
     pub modified: Option<(i64, i64)>,
-    /// The first path of the same file, in order of names, if it is not this one.
+    /// For a hard link, the first path in sorted order that names the same inode.
     pub same_as: Option<PathBuf>,
     pub extended: BTreeMap<Vec<u8>, Vec<u8>>,
     pub content: Content,
@@ -30,7 +30,7 @@ pub(crate) struct Entry {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// Small files whole, so that a difference can be shown.
+    /// The full contents of a small file, so that a diff can be shown.
     Bytes(Vec<u8>),
     Hash {
         size: u64,
@@ -104,7 +104,7 @@ impl Entry {
     }
 }
 
-/// The time of the last change of contents, unless it lies in the run.
+/// Returns the modification time, or `None` if it falls within the run.
 fn fixed_time(metadata: &fs::Metadata, (start, end): (SystemTime, SystemTime)) -> Option<(i64, i64)> {
     // The kernel's file times lag behind its clock by a tick.
     const SLACK: Duration = Duration::from_millis(50);
@@ -141,7 +141,7 @@ fn read_file(full: &Path, metadata: &fs::Metadata) -> std::io::Result<Content> {
         buffer[..filled].hash(&mut hasher);
         size += filled as u64;
     }
-    // Whether much of it is not allocated; how much exactly is the file system's business.
+    // Compare only whether the file is sparse; the exact allocation depends on the file system.
     let has_holes = metadata.blocks() * 512 + (64 << 10) < metadata.len();
     Ok(Content::Hash {
         size,

@@ -1,5 +1,5 @@
-//! What a node is told before it asks: how often programs still wait for home when the node knows nothing, and that nothing of it is out
-//! of date when it is used. And what it says without being asked: how many frames that takes.
+//! Prefetching: the round trips that remain on a cold node, and that prefetched data is never stale. Also
+//! checks that small writes are batched.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Job, Mode, Place, need};
 use serde_json::Value;
 
-/// Each test on a node beyond the cable, as root and as an ordinary user.
+/// Generates tests on a TCP node, as root and as an unprivileged user.
 macro_rules! over_the_cable {
     ($($name:ident)*) => { $(
         mod $name {
@@ -40,18 +40,19 @@ fn run(test: &str, user: bool, test_of: fn(&mut Arena)) {
     arena.expect_clean();
 }
 
-/// So long has a file been left alone whose contents are told of before anybody asks.
+/// How long a file must be unmodified before its contents are prefetched.
 const QUIET: Duration = Duration::from_secs(11);
 
-/// Programs, and how often they may ask home for what the node has not or may not have: on a node that knows nothing, for the first time
-/// ever, and later.
+/// Programs with their maximum cache misses and revalidations on a cold node: on their first run ever, and on
+/// later runs.
 const PROGRAMS: &[(&[&str], u64, u64)] = &[
     (&["python3", "-c", "pass"], 80, 3),
     (&["gcc", "-c", "a.c"], 320, 10),
     (&["sh", "-c", "exec true"], 15, 3),
 ];
 
-/// Runs a program in a session of its own, and says how often it has asked.
+/// Runs a program in a new session. Returns its cache misses plus revalidations, and the `afield explain`
+/// report.
 #[track_caller]
 fn asks(arena: &Arena, program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {
@@ -76,7 +77,7 @@ fn asks(arena: &Arena, program: &[&str]) -> (u64, Value) {
     (of("miss") + of("revalidation"), explained)
 }
 
-/// A program that has been executed once, wherever, starts on a node that knows nothing with few questions.
+/// A program that has run once on any node starts on a cold node with few round trips.
 fn cold(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(
@@ -94,7 +95,7 @@ fn cold(arena: &mut Arena) {
     assert!(report.is_empty(), "{}", report.join("\n"));
 }
 
-/// A program that has read far behind the beginning of a file starts again like any other.
+/// A program that has read at an offset beyond 4 GiB starts normally the next time.
 fn huge(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("truncate -s 5G big; printf end >> big");
@@ -104,7 +105,7 @@ fn huge(arena: &mut Arena) {
     }
 }
 
-/// Small writes that follow each other go home together.
+/// Consecutive small writes are batched into fewer frames.
 fn small_writes(arena: &mut Arena) {
     const WRITES: u64 = 20_000;
     arena.start_node();
@@ -125,7 +126,8 @@ fn small_writes(arena: &mut Arena) {
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
 }
 
-/// A shell that has nothing of others' to execute, and so asks for all of this itself; it looks when it is told to.
+/// Sets up a script that inspects files on request. It uses only builtins, so that the shell itself makes
+/// every lookup.
 const LOOK: &str = r#"
 cp "$(readlink -f "$(command -v bash)")" shell; mkdir d d/e; for i in written replaced removed kept; do echo $i > $i; done
 echo g > d/g; echo h > d/h; ln -s kept link; chmod +x kept; echo program > rights; chmod +x rights; mkfifo to
@@ -138,14 +140,15 @@ done
 END
 "#;
 
-/// What home has answered before anybody asked is not used once home has changed it, and told the guest so by a pipe.
+/// Prefetched data is discarded once home has changed the files and notified the guest through a pipe.
 fn changed(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(LOOK);
     let before = "written written\nreplaced replaced\nremoved removed\nkept kept\nno made\nlink kept\nd/g g\nd/h h\n\
         no d/n\nno d/e/n\nexecutable\nd/e d/g d/h\nlooked\n";
     let after = "written more\nreplaced other\nno removed\nkept kept\nmade made\nlink g\nd/g g\nno d/h\nd/n h\nd/e/n n\nd/e d/g d/n\nlooked\n";
-    // Learns, then has it all ahead; then home changes it before it is used.
+    // The first run trains the prefetcher and the second uses it. In the third, the prefetched files change
+    // before use.
     for (change, seen) in [("", before), ("", before), (CHANGE, after)] {
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = arena.prefix();
@@ -174,7 +177,7 @@ fn changed(arena: &mut Arena) {
 const CHANGE: &str = "echo more > written; echo other > new; mv new replaced; rm removed; echo made > made; ln -sfn d/g link; \
     chmod -x rights; mv d/h d/n; echo n > d/e/n";
 
-/// Makes a directory and fills it; then home changes names there, and it looks again.
+/// A guest that creates and fills a directory, then inspects it again after home has changed its entries.
 const FILL: &str = r#"
 mkfifo to; cat > fill.py <<'END'
 import os
@@ -192,7 +195,7 @@ print(len(os.listdir('made')), os.listdir('made/in'), 'done', flush=True)
 END
 "#;
 
-/// Who fills a directory that it has made is not asked what else might be in it, and sees what home puts there.
+/// Filling a newly created directory needs no negative lookups, yet files that home adds are visible.
 fn filled(arena: &mut Arena) {
     const FILES: u64 = 200;
     arena.start_node();
@@ -221,9 +224,9 @@ fn filled(arena: &mut Arena) {
                 .as_u64()
                 .expect("a count")
         };
-        // The program is new to the node the first time.
+        // Allow for the program's own cache misses on the first run.
         assert!(trips("miss") < FILES / 2, "{explained:#}");
-        // Making and renaming each file, and hearing what has become of it when it was closed.
+        // Three round trips per file: create, rename, and refresh the attributes after close.
         let all = trips("miss") + trips("revalidation") + trips("change");
         assert!(all < 3 * FILES + 100, "{explained:#}");
         arena.prepare("rm -r made");

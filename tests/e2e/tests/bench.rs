@@ -1,4 +1,4 @@
-//! `afield bench files`: what it compares with is there, and leaves nothing behind.
+//! `afield bench files` measures its baselines and leaves nothing behind.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Mode, Place, need, skip};
 use serde_json::Value;
 
-/// Measures with these options, and expects all floors.
+/// Runs the benchmark with `options` and expects native and sshfs baselines.
 fn compares(name: &str, options: &[&str]) {
     let mode = Mode {
         place: Place::Embedded,
@@ -43,7 +43,7 @@ fn compares(name: &str, options: &[&str]) {
         floors.iter().all(|floor| floor["value"].as_f64() > Some(0.0)),
         "{figures}"
     );
-    // No mount, no program, and no directory.
+    // No mount, process or directory may remain.
     arena.expect_clean();
 }
 

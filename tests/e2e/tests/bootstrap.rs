@@ -1,4 +1,4 @@
-//! Nodes that ssh leads to: a real server, which has nothing of afield's.
+//! Bootstrapping nodes through a real ssh server on which afield is not installed.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Ended, Mode, Outcome, Running, need, rounds};
 
-/// An arena with an OpenSSH server in it.
+/// A test fixture with an OpenSSH server.
 struct Site {
     arena: Arena,
     server: Running,
     url: String,
 }
 
-/// As root and, where the suite is run by root, as an ordinary user.
+/// Generates tests as root and, if the suite runs as root, as an unprivileged user.
 macro_rules! by_ssh {
     ($($function:ident in $name:ident;)*) => { $(
         mod $name {
@@ -43,7 +43,7 @@ by_ssh! {
     killed in node_killed;
 }
 
-/// A server that takes logins of its own user by `key`, and one line of whose configuration is the test's.
+/// Script that configures an sshd for key logins by its own user, and a matching `ssh` wrapper.
 const SERVER: &str = "ssh-keygen -q -t ed25519 -N '' -f host; ssh-keygen -q -t ed25519 -N '' -f key; mkdir cache tools
 printf \"Port $PORT\\nListenAddress 127.0.0.1\\nHostKey $PWD/host\\nAuthorizedKeysFile $PWD/key.pub\\nStrictModes no\\nUsePAM no\\nPidFile none\\nSetEnv PATH=$PWD/tools:/usr/bin:/bin XDG_CACHE_HOME=$PWD/cache AFIELD_E2E=$AFIELD_E2E\\n\" > sshd_config
 printf \"IdentityFile $PWD/key\\nIdentitiesOnly yes\\nUserKnownHostsFile $PWD/known\\nGlobalKnownHostsFile none\\nLogLevel ERROR\\nKexAlgorithms curve25519-sha256\\n\" > config
@@ -55,23 +55,23 @@ impl Site {
         Self::open_in(name, mode, None)
     }
 
-    /// One whose server is in namespaces of its own, in which this was done before.
+    /// Starts the server. With `setup`, it runs in new namespaces that the script has prepared.
     fn open_in(name: &str, mode: Mode, setup: Option<&str>) -> Option<Self> {
         let server = "/usr/sbin/sshd";
         if !mode.is_wanted(name) || !need(name, "ssh") || !need(name, "ssh-keygen") || !need(name, server) {
             return None;
         }
         let by_root = !mode.user && rustix::process::getuid().is_root();
-        // Its user has to have a name, which only root's is sure to have.
+        // ssh needs a passwd entry, which only root is sure to have.
         if mode.user && !need(name, "/usr/lib/x86_64-linux-gnu/libnss_wrapper.so") {
             return None;
         }
         if by_root {
-            // Of the package's; the server insists.
+            // sshd requires this directory, which its package normally creates.
             let _ = fs::create_dir("/run/sshd");
         }
         let mut arena = Arena::new(mode);
-        // A login takes its time.
+        // Logging in again is slow.
         arena.set_grace("30");
         let port = TcpListener::bind("127.0.0.1:0")
             .unwrap()
@@ -89,7 +89,7 @@ impl Site {
         job.arguments = match setup {
             None => [server, "-D", "-e", "-f", "sshd_config"].map(Into::into).to_vec(),
             Some(setup) => {
-                // What makes an ordinary user able to do it, the server and its logins must not have.
+                // Drop the capabilities needed for the setup, so that the server and its logins lack them.
                 let script = format!(
                     "BIN={} ; {setup} && exec setpriv {} {server} -D -e -f sshd_config",
                     arena.bin().display(),
@@ -155,7 +155,7 @@ impl Site {
     }
 }
 
-/// The environment in which an ordinary user has a name.
+/// Returns the nss_wrapper environment that gives the unprivileged user a passwd entry.
 fn wrapped(arena: &Arena, user: bool) -> Vec<(std::ffi::OsString, std::ffi::OsString)> {
     if !user {
         return Vec::new();
@@ -200,15 +200,15 @@ fn copied(site: &Site) {
     site.agent_stop();
     site.run("exit 8").expect_exit(8);
     assert_eq!(copies(site), first, "it was copied again");
-    // A copy that is not what it should be is not used.
+    // A corrupted copy is replaced.
     site.agent_stop();
-    // While it runs it cannot be written to.
+    // The copy cannot be written while it is executing.
     expect_no_node(site);
     let path = site.arena.work().join("cache/afield").join(&first[0].0);
     let mut bytes = fs::read(&path).unwrap();
     bytes.truncate(1000);
     fs::write(&path, bytes).unwrap();
-    // Another version's, which nobody uses any more, goes.
+    // An unused copy of another version is removed.
     let other = site.arena.work().join(format!("cache/afield/node-{:064}", 0));
     fs::write(&other, "").unwrap();
     site.run("exit 9").expect_exit(9);
@@ -216,7 +216,7 @@ fn copied(site: &Site) {
     assert!(!other.exists());
 }
 
-/// Any command that gives a shell makes a node, or several.
+/// Any command that provides a shell can serve as one or more nodes.
 #[test]
 fn commands_that_give_a_shell() {
     let mode = Mode {
@@ -227,7 +227,7 @@ fn commands_that_give_a_shell() {
         return;
     }
     let mut arena = Arena::new(mode);
-    // The agent has a working directory of its own.
+    // Use an absolute path: the agent has a different working directory.
     let shell = format!(
         "export XDG_CACHE_HOME={}/cache$AFIELD_INSTANCE; mkdir -p $XDG_CACHE_HOME; printf 'prompt> '; exec sh",
         arena.work().display()
@@ -256,7 +256,7 @@ fn commands_that_give_a_shell() {
     let refused = arena.run(&job("none", "true"));
     refused.expect_exit(125);
     assert!(refused.message().contains("no such box"), "{}", refused.message());
-    // Two jobs at a time get a node each.
+    // Two concurrent jobs get one node each.
     let mut first = arena.start(&job(
         "many",
         "echo begun; while [ ! -e go ]; do sleep 0.01; done; exit 4",
@@ -268,7 +268,7 @@ fn commands_that_give_a_shell() {
     }
     fs::write(arena.work().join("go"), "").unwrap();
     first.wait().expect_exit(4);
-    // They go when they are idle, and come again.
+    // The nodes exit when idle and restart on demand.
     let left = arena.watch().until_none(Duration::from_secs(20), |process| {
         process.command_line.contains("node --bridge")
     });
@@ -282,7 +282,7 @@ fn together(site: &Site) {
     let mut jobs = Vec::new();
     for number in 0..rounds(2, 4) {
         let mut job = site.job(&["sh", "-c", "echo here; exit 5"]);
-        // Agents of their own, so that they log in at the same time.
+        // Use separate agents, so that they log in concurrently.
         let runtime = site.arena.work().join(format!("run{number}"));
         site.arena.make_folder(&runtime);
         fs::set_permissions(&runtime, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
@@ -322,12 +322,12 @@ fn unable(site: &Site) {
     site.write("key.pub", "");
     refused(&["ssh could not log in without prompting", "ssh-add"]);
     site.write("key.pub", &key);
-    // A folder in whose place there is a file.
+    // A file is in place of the cache directory.
     let cache = site.arena.work().join("cache/afield");
     fs::write(&cache, "").unwrap();
     refused(&["cache/afield cannot be created or written", "XDG_CACHE_HOME"]);
     fs::remove_file(&cache).unwrap();
-    // A machine of another kind.
+    // The remote machine has another architecture.
     let uname = site.arena.work().join("tools/uname");
     site.write(
         "tools/uname",
@@ -336,7 +336,7 @@ fn unable(site: &Site) {
     fs::set_permissions(&uname, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     refused(&["its machine is Linux riscv64", "build afield there"]);
     fs::remove_file(&uname).unwrap();
-    // What is to be the daemon's directory is none.
+    // A file is in place of the daemon's directory.
     site.run("exit 2").expect_exit(2);
     site.agent_stop();
     expect_no_node(site);
@@ -362,7 +362,7 @@ fn unable(site: &Site) {
         "{}",
         outcome.message()
     );
-    // A port where nobody listens.
+    // Nothing listens on the port.
     let mut job = site.arena.afield(&["run", "--on", "ssh://127.0.0.1:1", "true"]);
     job.environment = site.job(&[]).environment;
     let outcome = site.arena.run(&job);
@@ -390,7 +390,8 @@ fn asked(site: &Site) {
     site.run("exit 7").expect_exit(7);
 }
 
-/// Without its node a job's terminal says so, and Ctrl-C ends the job at once; otherwise it goes on when the node is back.
+/// While its node is unreachable, a job's terminal shows a notice and Ctrl-C ends the job at once. Otherwise
+/// the job resumes when the node returns.
 #[test]
 fn node_out_of_reach() {
     let mode = Mode {
@@ -446,7 +447,7 @@ fn the_ssh(site: &Site) -> Option<afield_e2e::Process> {
     site.arena.watch().all().into_iter().find(is_ssh)
 }
 
-/// Of what ssh leads to, nothing is left soon after nobody needs it.
+/// Asserts that the processes started through ssh exit soon after becoming idle.
 fn expect_no_node(site: &Site) {
     let left = site.arena.watch().until_none(Duration::from_secs(20), |process| {
         process.command_line.contains("node --bridge")
@@ -454,7 +455,7 @@ fn expect_no_node(site: &Site) {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// A lost connection is replaced by another login, and the job notices nothing, twice.
+/// A lost ssh connection is replaced by a new login, twice, without affecting the job.
 fn cut(site: &Site) {
     let mut job = site.arena.start(&site.job(&[
         "sh",
@@ -481,13 +482,14 @@ fn cut(site: &Site) {
     site.run("exit 4").expect_exit(4);
 }
 
-/// When the node's side is killed, the job's user hears of it, and nothing is left there.
+/// When the node's processes are killed, the user gets an error and nothing remains on the node.
 fn killed(site: &Site) {
     let mut job = site
         .arena
         .start(&site.job(&["sh", "-c", "echo begun; sleep 1000"]));
     job.until_output("begun");
-    // Its session, its world and whoever carries bytes as well. The world comes last: its session would tell how the job has died.
+    // This matches the session, init and the bridge too. Kill init last, or the session would report the
+    // job's death.
     let mut all = site.arena.watch().all();
     all.retain(|process| process.command_line.contains("node --bridge"));
     all.sort_by_key(afield_e2e::Process::is_init);
@@ -499,7 +501,8 @@ fn killed(site: &Site) {
     site.run("exit 4").expect_exit(4);
 }
 
-/// Machines that lack something: what is done in namespaces of its own before the server starts, and what a job's user is told.
+/// Generates tests for deficient machines from a setup script, run in the server's namespaces, and the
+/// expected error text.
 macro_rules! poor_machines {
     ($($(#[$meta:meta])* $name:ident: $setup:literal, $words:expr;)*) => { $(
         $(#[$meta])*
@@ -523,14 +526,15 @@ poor_machines! {
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
     no_room_there: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
-    /// Room for the program, but not for what it makes: its directory's first file, its daemon's first words, the session's entry.
+    /// Enough inodes for the program, but not for the bridge's first file, the daemon's log or the journal
+    /// entry, respectively.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
     no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];
     read_only_there: "mount -t tmpfs -o ro none cache", ["cannot be created or written", "XDG_CACHE_HOME"];
 }
 
-/// Root's own could only be forbidden for the whole machine.
+/// Runs unprivileged only: for root, user namespaces could only be disabled machine-wide.
 #[test]
 fn no_user_namespaces_there() {
     let user = rustix::process::getuid().is_root();
@@ -558,7 +562,7 @@ fn poor(name: &str, mode: Mode, setup: &str, words: &[&str]) {
         assert!(message.contains(word), "no {word:?} in: {message}");
     }
     expect_no_node(&site);
-    // A copy that is whole, and what belongs to it, may stay; in a place where it is of no use nothing does.
+    // A complete copy and its state may remain, except in an unusable cache directory.
     let mut look = site.job(&[]);
     let ssh = site.arena.work().join("ssh").into_os_string();
     look.arguments = vec![ssh, (&site.url).into(), "ls -A $XDG_CACHE_HOME/afield".into()];

@@ -1,16 +1,17 @@
-//! Messages between guests that do not pass home: nobody notices but by the time.
+//! Direct mailbox messages between guests, which bypass home. Only their latency may differ.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need, rounds};
 
-/// What uses the mailbox.
+/// The Python mailbox client.
 const PROGRAM: &str = include_str!("../programs/circuits.py");
 
-/// The same in Go, which polls all its sockets.
+/// The mailbox client in Go, whose runtime polls all sockets.
 const GO_PROGRAM: &str = include_str!("../programs/circuits.go");
 
-/// A server that ends with a call in its hand, a receiver that leaves the rest to another one, and somebody else who writes. `$ON1` and `$ON2` send commands to nodes.
+/// Covers a server that dies during a call, a receiver that leaves messages to a successor, and a third
+/// sender. `$ON1` and `$ON2` run commands on nodes.
 const EXCHANGES: &str = r#"
     use="python3 circuits.py $($AFIELD mail open box)"
     $ON1 $use serve $COUNT & server=$!
@@ -23,7 +24,7 @@ const EXCHANGES: &str = r#"
     $ON2 $use receive $COUNT $((COUNT / 2))
     $AFIELD mail receive box; echo"#;
 
-/// A home with a node, and more of them; `None` if that is not to be tested.
+/// Starts a home with `1 + more_nodes` nodes. Returns `None` if the test is skipped.
 fn begin(test: &str, more_nodes: u16) -> Option<Arena> {
     let mode = Mode {
         place: Place::Tcp,
@@ -39,10 +40,11 @@ fn begin(test: &str, more_nodes: u16) -> Option<Arena> {
     Some(arena)
 }
 
-/// A script of home's, in which `$AFIELD` is the program under test, and `$NODE1` sends a command to the first node.
+/// Builds a script job at home, in which `$AFIELD` is the program under test and `$NODE1` runs a command on
+/// the first node.
 fn script(arena: &Arena, variables: &[(&str, &str)], text: &str) -> Job {
     let mut words = arena.prefix();
-    // One that has mostly waited for home would begin there the next time.
+    // Without `--stay`, a job that mostly waited for home would start at home next time.
     words.insert(2, "--stay".into());
     let words: Vec<_> = words
         .into_iter()
@@ -60,14 +62,14 @@ fn script(arena: &Arena, variables: &[(&str, &str)], text: &str) -> Job {
     job
 }
 
-/// What it prints.
+/// Runs a script, expects success and returns its output.
 fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
     let outcome = arena.run(&script(arena, variables, text));
     outcome.expect_exit(0);
     outcome.output()
 }
 
-/// How often messages have ceased to pass home.
+/// Command that counts how often a mailbox switched to direct delivery.
 const TIMES: &str = "$AFIELD log | grep -c 'bypass home'";
 
 #[test]
@@ -84,11 +86,12 @@ fn programs_on_one_node_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// What a reader does comes behind the messages that it has read: how many of these there are, and those that come behind their reader's end.
+/// Checks the event log's order: prints any message logged after its reader's exit, then the number of
+/// messages.
 const ORDER: &str = r#"
     $AFIELD log | awk '$3 == "end" { over[$4] = 1 } /message [0-9]+ from seen/ { count++; if (over[$4]) print } END { print count }'"#;
 
-/// What a program has written before a message is there for whoever has that.
+/// Checks that file writes made before sending a message are visible to its receiver.
 const SEEN: &str = r#"
     use="python3 circuits.py $($AFIELD mail open seen)"
     $ON1 $use look $COUNT & $ON2 $use write $COUNT; wait"#;
@@ -111,7 +114,7 @@ fn programs_on_two_nodes_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Home and two nodes that reach each other; it is far from the first.
+/// Starts nodes that can reach each other, with a 5 ms delay between home and the first.
 fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
     let mut arena = begin(test, 0)?;
     arena.start_delay(Duration::from_millis(5));
@@ -119,27 +122,27 @@ fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
     Some(arena)
 }
 
-/// How often messages have ceased to pass home by now.
+/// Returns how often a mailbox has switched to direct delivery.
 fn times(arena: &Arena) -> u32 {
     let printed = prints(arena, &[], &format!("{TIMES}; true"));
     printed.trim().parse().expect("a number")
 }
 
-/// Exchanges messages until they do not pass home.
+/// Script that exchanges messages until delivery becomes direct.
 const UNTIL_DIRECT: &str = r#"
     count() { $AFIELD log | grep -c 'bypass home'; }
     before=$(count); rm -f enough; use="python3 circuits.py $($AFIELD mail open direct)"
     $ON1 $use echo 0 & $ON2 $use ask 0 & until [ "$(count)" -gt "$before" ]; do sleep 0.05; done
     touch enough; wait"#;
 
-/// Sockets that are polled, by an event loop and of each arrival once, and those with time limits.
+/// Covers sockets used with an event loop, edge-triggered polling and timeouts.
 #[test]
 fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     let test = "programs_that_do_not_wait_in_a_call_exchange_messages_without_home";
     let Some(mut arena) = begin_far(test, 1) else {
         return;
     };
-    // The next test has the time limits, too.
+    // The next test also covers timeouts.
     let all = ["asyncio", "edges", "settimeout", "SO_RCVTIMEO"];
     for waiting in &all[..rounds(2, 4)] {
         let script = format!("export WAITING={waiting}; {EXCHANGES}");
@@ -151,7 +154,7 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
             ("ON2", "$AFIELD run --stay --on node2 --"),
         ];
         assert_eq!(prints(&arena, &places, &script), at_home, "{waiting}");
-        // On a busy machine these may be over before their messages take the direct way.
+        // On a busy machine, the exchanges above may finish before delivery becomes direct.
         let printed = prints(
             &arena,
             &places,
@@ -162,7 +165,7 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Reads whose time is over, that do not wait, that leave a message where it is, and that have no room for all of it.
+/// Covers timed-out, non-blocking, peeking and truncated reads.
 const READS: &str = r#"
     use="python3 circuits.py $($AFIELD mail open reads)"; rm -f waited
     $ON1 $use watch 40 & $ON2 $use delay 40; wait"#;
@@ -179,7 +182,7 @@ fn a_read_of_a_direct_connection_ends_as_one_by_way_of_home() {
         assert_eq!(prints(&arena, &[("ON1", ""), ("ON2", "")], &script), expected);
         let before = times(&arena);
         let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];
-        // On a busy machine it may be over before its messages take the direct way.
+        // On a busy machine, a run may finish before delivery becomes direct.
         let is_direct = (0..10).any(|_| {
             assert_eq!(prints(&arena, &places, &script), expected, "{waiting}");
             times(&arena) > before
@@ -211,7 +214,8 @@ fn programs_in_go_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// A caller and a server that are moved in turn, each time after their messages have ceased to pass home again, which takes as few messages in the end as at first.
+/// Moves a caller and a server alternately. Delivery must become direct after each move, as quickly the last
+/// time as the first.
 #[test]
 fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     let test = "messages_do_not_pass_home_again_when_their_programs_have_moved";
@@ -240,7 +244,7 @@ fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     arena.expect_clean();
 }
 
-/// The reader goes to the sender's node, and to another one.
+/// The reader moves to the sender's node and then to a third.
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_in_order_while_their_reader_moves() {
@@ -262,7 +266,7 @@ fn messages_arrive_in_order_while_their_reader_moves() {
     arena.expect_clean();
 }
 
-/// What the reader has not read others get, also if its node is lost with it.
+/// Unread messages go to other receivers, even if the reader's node is lost.
 #[test]
 #[ignore = "long run"]
 fn no_message_is_lost_with_its_readers_node() {
@@ -291,7 +295,7 @@ fn no_message_is_lost_with_its_readers_node() {
     let _ = arena.finish();
 }
 
-/// The caller's node can still be reached, and the server's as well from there.
+/// Home loses only the server's node, which the caller's node can still reach.
 #[test]
 #[ignore = "long run"]
 fn a_caller_hears_that_its_servers_node_is_cut_off() {

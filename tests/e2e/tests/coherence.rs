@@ -1,9 +1,9 @@
-//! What a node keeps of home's files is never out of date: whoever has been told of a change, by whatever means, sees it.
+//! File cache coherence: a process that learns of a change, by any means, must see it.
 
 use afield_e2e::{Case, user_cases};
 
-/// A guest that looks when it is told to, and home's way of telling it by a pipe and waiting until it has looked. Looking twice makes
-/// the second look one at what is kept.
+/// Sets up a guest that inspects files on request, and home's helper that triggers it through a FIFO and
+/// waits. The guest inspects twice, so that the second pass hits the cache.
 const GUEST: &str = r#"
 mkdir d d/e; echo one > f; echo two > d/g; ln -s f l; mkfifo to from
 cat > look <<'END'
@@ -17,7 +17,8 @@ exec 3<>to 4<>from; say() { echo "$1" >&3; read -r answer <&4; }; say look
 END
 "#;
 
-/// A program that compares mapped files, of which it needs two parts for each of its steps, and a process that opens them and the program.
+/// Sets up a program that compares mapped files, needing two pages per instruction, and a process that keeps
+/// opening those files and the program.
 const COMPARE: &str = r#"
 cat > compare.c <<'END'
 #include <fcntl.h>
@@ -47,7 +48,8 @@ while True:
 END
 "#;
 
-/// A guest that changes files as it is told, and looks at them; and home, which looks as well and says what is not the same.
+/// Sets up a guest that modifies and stats files on request, and a driver at home that reports attributes
+/// that differ from its own view.
 const AFTER: &str = r#"
 cat > see.py <<'END'
 import os
@@ -123,7 +125,7 @@ g.stdin.close(); g.wait()
 END
 "#;
 
-/// A file that two guests and home write in turn, in many ways, after each has seen what the one before has written.
+/// Two guests and home take turns rewriting a file in various ways, each first checking the previous write.
 const IN_TURN: &str = r#"
 cat > step.py <<'END'
 import mmap, os, random
@@ -174,8 +176,8 @@ g.stdin.close(); print(n, g.wait())
 END
 "#;
 
-/// A guest that reads a large file from one end to the other, nothing of which its kernel has kept; and home, which changes the file in between and compares,
-/// or goes on changing it meanwhile.
+/// A guest reads a large file sequentially with a cold page cache, while home modifies it between or during
+/// the reads and checks the results.
 const THROUGH: &str = r#"
 cat > g.py <<'END'
 import hashlib, os, sys
@@ -214,7 +216,7 @@ g.stdin.close(); values = [eval(line) for line in g.stdout]; print(len(values), 
 END
 "#;
 
-/// A guest that says where it works, and a second one in the same directory.
+/// A guest and its child print their working directory as it is renamed and removed.
 const WHERE: &str = r#"
 mkdir -p w/a/b w/other; mkfifo to from; cat > guest.py <<'END'
 import ctypes, os, sys
@@ -243,7 +245,7 @@ for change in 'os.chdir("/"); print(where())' "os.chdir('$PWD/w/other')" 'os.mkd
 exec 4>&-; wait $!; echo $?; rm -r w to from guest.py
 "#;
 
-/// Home changes what the guest has looked at, in the way of `changes`, which are separated by `;;`.
+/// Builds a case in which home applies `changes` (separated by `;;`) to files that the guest has cached.
 fn home_changes(changes: &str) -> Case {
     let steps: String = changes
         .split(";;")
@@ -260,51 +262,54 @@ user_cases! {
     names: home_changes("echo new > n; mv n f;; rm f;; mkdir f;; rmdir f; echo back > f;; ln f g;; echo both >> g;; rm g;; ln -sfn d/g l;; echo target >> d/g;; rm l;; echo file > l;; mv d moved;; echo x >> moved/g;; mkdir d; echo other > d/g;; rm -r moved;; mv d/g d/new;; ln -s new d/g; echo via >> d/new;; python3 -c 'import os; os.link(\"f\",\"d/hard\")';; echo by the other name >> d/hard");
     attributes: home_changes("chmod 640 f;; chmod +x f;; touch -d '2001-02-03 04:05:06 UTC' f;; touch -h -d '2002-02-03 04:05:06.5 UTC' f;; chmod 700 d;; chmod 755 d; chmod g-r d/g;; ln f g; rm g;; setfattr -n user.a -v b f 2>/dev/null").mask(without_directory_sizes);
     rights: Case::home("($AF bash guest > out) & . ./home; id -u > /dev/null; chmod 000 f; say look; chmod 644 f; say look; chmod 000 d; say look; chmod 755 d; say look; echo end >&3; wait; cat out; rm -rf out").setup(GUEST).mask(without_directory_sizes);
-    /// That a directory may be written to is believed until home says otherwise; of the flag that `chattr` sets (only root can) home's kernel tells nobody.
+    /// Write access to a directory is cached until invalidated, but `chattr +i` (root only) raises no event
+    /// at home.
     written_to_no_more: Case::home("mkdir d; mkfifo to from; ($AF sh -c 'while read x; do test -w d; a=$?; test -w d; echo $a $? > from; done < to') & exec 4>to; for step in : 'chattr +i d' 'chattr -i d' 'chmod 555 d' 'chmod 755 d'; do $step 2> /dev/null; echo >&4; cat from; done; exec 4>&-; wait; rm -r d to from");
     own_rights: Case::guest(". ./look; see; see; chmod 000 f; see; chmod 644 f; see; chmod 600 d; see; chmod 755 d; see; mkdir -m 000 p; ls p; stat p/x; chmod 755 p; echo x > p/x; cat p/x; chmod 000 p; cat p/x; chmod 755 p; rm -r p d").setup(GUEST).mask(without_directory_sizes);
-    /// What is asked of each file of a directory is known of all, until it changes: access lists, attributes, links, times of birth.
+    /// ACLs, extended attributes, link targets and birth times are prefetched for a whole directory and
+    /// invalidated on change.
     listed: Case::home_bash("mkdir d; for i in $(seq 60); do echo $i > d/f$i; ln -s f$i d/l$i; done; mkdir d/sub; ls -l d > /dev/null; mkfifo to from; $AF sh -c 'while read x; do ls -l --time-style=+ d; for i in 1 2 30 60; do getfacl -cn d/f$i; stat -c \"%n %w\" d/f$i d/l$i | wc -w; readlink d/l$i; getfattr -d d/f$i; done; getfacl -cn d/sub; echo end; done' < to > from 2>&1 & exec 4>to 5<from; hear() { echo >&4; while read -r x <&5 && [ \"$x\" != end ]; do echo \"$x\"; done; }; hear | md5sum; \
         for change in 'setfacl -m u:123:r d/f30' 'setfacl -d -m u:123:rwx d/sub' 'setfattr -n user.a -v b d/f60' 'ln -sfn elsewhere d/l2' 'setfacl -b d/f30' 'rm d/f1; echo new > d/f1; setfacl -m g:7:rw d/f1' \"$AF setfacl -m u:5:r d/f2\" 'setfacl -k d/sub; chmod 600 d/f60'; do eval \"$change\"; hear; done; exec 4>&-; wait $!; rm to from").tools(&["getfacl", "getfattr"]).seconds(60);
-    /// What may be done with a file, and which extended attributes it has not, asked twice each time.
+    /// Caching of access checks and missing extended attributes. Each is queried twice.
     answers: home_changes("say 'asked() { for i in f d/g; do for w in r x e; do test -$w $i && echo $w; test -$w $i && echo $w; done; getfattr --only-values -n user.a $i 2>&1; getfattr --only-values -n user.a $i 2>&1; done; [ -x f ] && ./f; }'; say asked; chmod +x f; say asked; setfattr -n user.a -v home f; say asked; setfattr -x user.a f; say asked; chmod 000 f d/g; say asked; chmod 755 d/g; say asked; say 'chmod 644 f; asked; setfattr -n user.a -v guest f; asked; chmod +x f; asked; setfattr -x user.a f; asked; chmod 600 d/g; asked; mv d/g f; asked'; mv f d/g; echo new > f; say asked; say 'exec 5< f; asked'; rm f; say 'getfattr --only-values -n user.a /dev/fd/5 2>&1; test -x /dev/fd/5 || echo no; asked'; echo again > f; chmod +x f; say asked; setfattr -n user.a -v last d/g; say asked").tools(&["setfattr"]);
     replaced_while_open: home_changes("say 'exec 5<f 6<d/g; cat <&5'; echo other > n; mv n f; say 'cat /dev/fd/5; cat f; stat -L -c %h /dev/fd/5'; rm d/g; say 'cat <&6; cat d/g; stat -L -c %h /dev/fd/6; exec 5<&- 6<&-'");
     deleted_and_linked: home_changes("say 'exec 5<f; read -r x <&5; echo $x'; ln f g; rm f; say 'cat g; stat -c %h g; exec 5<&-'; rm g; say 'cat g'");
     locked_files: Case::home("cat > lock.py <<'END'\nimport os,sys,time\nlast=-1\nfor _ in range(15*int(os.environ['SCALE'])):\n  while True:\n    try: fd=os.open('F.lock',os.O_CREAT|os.O_EXCL|os.O_WRONLY); break\n    except FileExistsError: time.sleep(0.0005)\n  v=int(open('F').read()); assert v>=last,(v,last); last=v+1\n  assert 'F.lock' in os.listdir('.')\n  n='F.new'+sys.argv[1]; open(n,'w').write(str(v+1)); assert os.path.exists(n); os.rename(n,'F'); assert not os.path.exists(n)\n  os.close(fd); os.unlink('F.lock')\nEND\necho 0 > F; python3 lock.py 1 & $AF sh -c 'python3 lock.py 2 & python3 lock.py 3 & wait' & python3 lock.py 4; wait; cat F").seconds(120);
-    // (A shell forgets a signal that comes while it does what it is to do at that signal.)
+    // The trap only sets a flag, because a shell loses a signal that arrives during that signal's trap.
     told_by_a_signal: Case::home("echo 1 > f; rm -f n; ($AF bash -c 'trap told=1 USR1; cat f f; ls d d; echo $$ > pid; while [ ! -e stop ]; do if [ \"$told\" ]; then told=; cat f; ls d; cat d/g; fi; sleep 0.05; done' > out) & until [ -s pid ]; do sleep 0.02; done; for i in 2 3 4; do echo $i > n; mv n f; echo more >> d/g; touch d/n$i; kill -USR1 $(cat pid); until [ $(grep -c more out) = $(((i-1)*i/2)) ]; do sleep 0.02; done; done; touch stop; wait; cat out; rm -r d pid").setup(GUEST);
     told_by_the_end_of_a_child: Case::guest("cat f; ls d; cat f; for i in 1 2 3; do sh -c 'echo child >> f; mv d/g d/h; mv d/h d/g; : > d/n'; cat f; ls d; rm d/n; ls d; done").setup(GUEST);
     told_by_a_socket: Case::home("cat > s.py <<'END'\nimport socket,os,sys\ns=socket.socket(socket.AF_UNIX,socket.SOCK_SEQPACKET)\nif sys.argv[1]=='home':\n  s.bind('new'); s.listen(); os.rename('new','sock'); c=s.accept()[0]\n  for i in range(40):\n    open('n','w').write(str(i)); os.rename('n','v%d'%(i%3)); open('w','a').write('x')\n    if i%2: os.unlink('v%d'%((i+1)%3)) if os.path.exists('v%d'%((i+1)%3)) else None\n    c.send(b'x'); print(c.recv(9999).decode())\nelse:\n  s.connect('sock')\n  while s.recv(9):\n    s.send(repr([open('v%d'%i).read() if os.path.exists('v%d'%i) else None for i in range(3)]+[os.stat('w').st_size,sorted(n for n in os.listdir('.') if n[0]=='v')]).encode())\nEND\npython3 s.py home & until [ -S sock ]; do sleep 0.02; done; $AF python3 s.py guest; wait");
     guest_changes: Case::home("cat > g.py <<'END'\nimport os,sys\nr,w=os.fdopen(0),os.fdopen(1,'w',1)\nfor line in r:\n  try: exec(line)\n  except OSError as e: print(type(e).__name__,file=w,flush=True); continue\n  print('ok',file=w,flush=True)\nEND\ncat > h.py <<'END'\nimport os,subprocess\ng=subprocess.Popen(os.environ['AF'].split()+['python3','g.py'],stdin=subprocess.PIPE,stdout=subprocess.PIPE,text=True,bufsize=1)\ndef see():\n  for n in 'f','g','d','d/x','l': print(n, os.path.lexists(n) and (oct(os.lstat(n).st_mode), os.lstat(n).st_nlink if n!='d' else 0, os.lstat(n).st_size if n!='d' else 0), end=' ')\n  print(sorted(os.listdir('.')), open('f').read() if os.path.isfile('f') else None)\nfor c in ['open(\"f\",\"w\").write(\"a\")','os.link(\"f\",\"g\")','open(\"g\",\"a\").write(\"bc\")','os.truncate(\"f\",2)','os.chmod(\"f\",0o600)','os.unlink(\"f\")','os.rename(\"g\",\"f\")','os.mkdir(\"d\")','os.rename(\"f\",\"d/x\")','os.rmdir(\"d\")','os.symlink(\"d/x\",\"l\")','open(\"l\",\"a\").write(\"link\")','os.replace(\"d/x\",\"f\")','os.unlink(\"l\")','os.rmdir(\"d\")','open(\"f\",\"r+\").write(\"Z\")']:\n  g.stdin.write(c+'\\n'); print(c, g.stdout.readline().strip()); see(); see()\ng.stdin.close(); g.wait()\nEND\npython3 h.py");
     modes_of_opening: Case::guest("cat > m.py <<'END'\nimport os,mmap\ndef rd(p='f'):\n  with open(p,'rb') as f: return f.read()\nopen('f','w').write('abc'); print(rd(),rd())\na=os.open('f',os.O_RDWR|os.O_APPEND); os.write(a,b'def'); print(rd(),os.stat('f').st_size)\nb=os.open('f',os.O_RDONLY); print(os.read(b,3)); os.write(a,b'ghi'); print(os.read(b,99))\nt=os.open('f',os.O_WRONLY|os.O_TRUNC); print(rd(),os.fstat(b).st_size); os.write(t,b'0123456789'); print(rd())\ntry: os.open('f',os.O_CREAT|os.O_EXCL)\nexcept FileExistsError: print('exists')\nm=mmap.mmap(os.open('f',os.O_RDWR),10); print(m[:]); os.pwrite(t,b'X',3); print(m[:],rd()); m[5]=89; print(rd(), os.pread(b,10,0)); m.flush(); print(rd())\nos.ftruncate(t,4); print(rd(),os.stat('f').st_size); os.pwrite(t,b'end',8); print(rd())\nos.unlink('f'); print(os.path.exists('f'),os.fstat(b).st_nlink,os.pread(b,99,0)); open('f','w').write('new'); print(rd(),os.pread(b,2,0))\nos.rename('f','g'); print(os.path.exists('f'),rd('g')); os.mkdir('f'); print(os.path.isdir('f')); os.rmdir('f')\nimport fcntl\nx=open('g'); y=open('g'); fcntl.flock(x,fcntl.LOCK_EX)\ntry: fcntl.flock(y,fcntl.LOCK_EX|fcntl.LOCK_NB); print('shared')\nexcept BlockingIOError: print('locked')\nx.close(); fcntl.flock(y,fcntl.LOCK_EX|fcntl.LOCK_NB); print('free',y.read())\nd=os.open('.',os.O_RDONLY); e=os.open('.',os.O_RDONLY); fcntl.flock(d,fcntl.LOCK_EX)\ntry: fcntl.flock(e,fcntl.LOCK_SH|fcntl.LOCK_NB); print('shared')\nexcept BlockingIOError: print('locked')\nos.close(d); fcntl.flock(e,fcntl.LOCK_SH|fcntl.LOCK_NB); print(sorted(os.listdir(e)))\nEND\npython3 m.py; python3 m.py");
-    /// After each of its own changes, and after reading what it has changed, a guest sees the attributes that home has.
+    /// After each of its own changes and reads, a guest sees the same attributes as home.
     attributes_after_changes: Case::home("python3 h.py; rm -rf w __pycache__").setup(AFTER).tools(&["python3"]).seconds(60);
-    /// A directory of somebody else, where the user may make files, and remove those.
+    /// Creates and removes files in a sticky directory owned by another user.
     in_a_directory_of_others: Case::guest("for i in 1 2 3; do f=$(mktemp /tmp/afield-e2e-XXXXXX) && echo made; stat -c '%u %g %a' /tmp; echo x > $f; mv $f $f.moved; stat -c '%u %g %s %a' $f.moved | cut -d' ' -f3-; stat -c '%u %g' /tmp; rm $f.moved; d=$(mktemp -d /tmp/afield-e2e-XXXXXX) && touch $d/a && rm -r $d && stat -c '%u %g' /tmp; done");
     written_in_turn: Case::home("python3 -B h.py; rm F").setup(IN_TURN).tools(&["python3"]).seconds(60);
     working_directories: home_changes("say 'cd d; pwd; ls'; mv d dd; say 'pwd -P; ls; cat g; cd ..; ls d dd; cd dd; pwd -P'; mv dd d; say 'cd ..; pwd -P'");
-    /// A guest asks where it works, while home and guests move and remove that, and what is on the way to it.
+    /// `getcwd` stays correct while home and guests rename and remove the directory and its ancestors.
     where_it_works: Case::home_bash(WHERE).tools(&["python3"]).seconds(60);
-    /// Large files, of which the embedded node reads by itself.
+    /// Large files, which the embedded node reads directly.
     read_through: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
-    /// How long a file is, and what is in it, just after it has changed and just before something else happens to it.
+    /// A file's size and contents are correct right after one change and right before the next.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
-    /// Each kind of change, with others to the same files right behind it.
+    /// Each kind of change, immediately followed by others to the same files.
     overtaken: Case::home("python3 overtaken.py; ls").setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n")).tools(&["python3"]).seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large").setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n")).tools(&["python3"]).seconds(100);
     database: database("delete");
-    /// Its index is a mapped file.
+    /// In WAL mode the database index is a shared file mapping.
     database_with_shared_memory: database("wal");
-    /// Files that home opens all the time, any of which may be for writing: a program that needs parts of several at a time gets on.
+    /// Home constantly opens files, which could each be for writing. A guest that needs pages of several at
+    /// once must still make progress.
     opened_all_the_time: Case::home("python3 opener.py & until [ -e up ]; do sleep 0.01; done; for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done; kill $!; wait; rm up").setup(COMPARE).tools(&["cc", "python3"]).seconds(60);
 }
 
-/// Programs that say themselves what they do.
+/// Test programs, each documented in its source file.
 const OVERTAKEN: &str = include_str!("../programs/overtaken.py");
 const SAID_OVER_TCP: &str = include_str!("../programs/said_over_tcp.py");
 const DATABASE: &str = include_str!("../programs/database.py");
 
-/// A database that home and guests write to at once.
+/// Builds a case in which home and guests write to one database concurrently.
 fn database(journal: &str) -> Case {
     Case::home(&format!("python3 database.py {journal}; rm database"))
         .setup(&format!("cat > database.py <<'END'\n{DATABASE}\nEND\n"))
@@ -312,7 +317,7 @@ fn database(journal: &str) -> Case {
         .seconds(100)
 }
 
-/// A directory's own size is its file system's business.
+/// Masks directory sizes, which depend on the file system.
 fn without_directory_sizes(bytes: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(bytes);
     let lines = text.lines().map(|line| match line.split_once(" directory ") {

@@ -1,14 +1,15 @@
-//! Programs that others have written to try file systems: `fsx`, which checks everything it reads in a file that it writes, maps and cuts
-//! at random, and `pjdfstest`, which tries what POSIX says of every call. `tests/install --long` compiles both, for the long run.
+//! Third-party file system tests: `fsx`, which verifies reads while randomly writing, mapping and truncating
+//! a file, and `pjdfstest`, which checks POSIX semantics. `tests/install --long` builds both for the long
+//! run.
 
 use afield_e2e::{Case, Mode, Place, check};
 
-/// Where they are installed.
+/// Returns the directory in which `fsx` and `pjdfstest` are installed.
 fn folder() -> String {
     std::env::var("AFIELD_E2E_CONFORMANCE").unwrap_or_else(|_| "/var/cache/afield-e2e/conformance".to_owned())
 }
 
-/// On a node across a network.
+/// These tests use a node over TCP.
 const MODE: Mode = Mode {
     place: Place::Tcp,
     user: false,
@@ -38,8 +39,9 @@ fn fsx(seed: u32) -> Case {
     .seconds(240)
 }
 
-/// What is tried as root, but for what is listed as different: guests mount nothing and make no device nodes, and the C library does not
-/// know the limit on links. Without `--stay`, `mount` would go home, and `umount` find the file system still in use by the node.
+/// Runs `pjdfstest` as root, excluding the documented differences: guests cannot mount or create device
+/// nodes, and libc does not know the link limit. Without `--stay`, `mount` would move home, and `umount`
+/// would find the file system still in use by the node.
 fn posix() -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\

@@ -1,4 +1,4 @@
-//! What a node keeps of homes' files: a later session need not fetch it again, and nothing wrong ever comes of it.
+//! The node's on-disk content cache: later sessions need not fetch files again, and never read wrong data.
 
 use std::fs;
 use std::io::Read as _;
@@ -9,7 +9,7 @@ use afield_e2e::{Arena, Job, Mode, Place, need, skip};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Each test on a node beyond the cable, as root and as an ordinary user.
+/// Generates tests on a TCP node, as root and as an unprivileged user.
 macro_rules! over_the_cable {
     ($($name:ident)*) => { $(
         mod $name {
@@ -28,10 +28,10 @@ macro_rules! over_the_cable {
 
 over_the_cable! { ahead warm system tampered other_home bounded none full changed }
 
-/// Bytes of the file that is read.
+/// Size of the test file.
 const FILE_BYTES: u64 = 3_000_000;
 
-/// What everything else in a session takes, at most.
+/// Upper bound on a session's traffic apart from the test file.
 const REST_BYTES: u64 = 400_000;
 
 fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
@@ -43,7 +43,7 @@ fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
         return;
     }
     let mut arena = Arena::new(mode);
-    // Where a store to a mapping does not show, no hashes are remembered.
+    // Hashes are cached only on file systems where writes through a mapping are detectable.
     let kind = Command::new("stat")
         .args(["-f", "-c", "%t"])
         .arg(arena.work())
@@ -60,7 +60,7 @@ fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
     arena.expect_clean();
 }
 
-/// Reads the file in a session of its own, and says how many bytes have come to the node.
+/// Reads the test file in a new session and returns the number of bytes sent to the node.
 #[track_caller]
 fn read(arena: &Arena, sum: &str) -> u64 {
     read_as(arena, sum, &[])
@@ -90,7 +90,7 @@ fn read_as(arena: &Arena, sum: &str, environment: &[(&str, &Path)]) -> u64 {
     listed.lines().find_map(count).expect("one link")
 }
 
-/// A script on the node, which may keep what it knows of files.
+/// Builds a script job on the node, with file caching enabled.
 fn script(arena: &Arena, script: &str) -> Job {
     let mut job = arena.afield_script(script);
     job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
@@ -108,7 +108,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The pieces that the node has kept.
+/// Lists the chunk files in the node's content cache.
 fn pieces(arena: &Arena) -> Vec<PathBuf> {
     pieces_in(&arena.node_cache())
 }
@@ -119,7 +119,7 @@ fn pieces_in(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Once the session has ended, what it was about to keep is kept or will not be.
+/// Waits for the node's sessions to exit, after which the cache no longer changes.
 #[track_caller]
 fn settled(arena: &Arena) {
     let node = arena.node_pid();
@@ -130,7 +130,7 @@ fn settled(arena: &Arena) {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Who reads a file from its beginning to its end waits for home a few times, not for each part.
+/// With read-ahead, a sequential read takes a few round trips instead of one per request.
 fn ahead(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let mut job = arena.start(&script(arena, "md5sum < data; exec sleep 1000"));
@@ -139,14 +139,15 @@ fn ahead(arena: &mut Arena, sum: &str) {
     let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
     let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
     let reads = explained["all"]["causes"]["miss"]["operations"]["read"]["trips"].as_u64();
-    // The kernel asks for 128 KiB at a time: that would be 23 for this file alone, beside those of the programs.
+    // The kernel reads 128 KiB at a time, which would be 23 requests for this file, plus those for the
+    // programs.
     let programs = fs::metadata("/bin/sh").expect("it is there").len() / (128 << 10);
     assert!(reads.is_some_and(|reads| reads < 10 + programs), "{explained:#}");
     kill_process(Pid::from_raw(job.pid()).expect("a child's"), Signal::TERM).expect("it lives");
     job.wait();
 }
 
-/// The second session has it from the disk, and so has one of a node that was started anew.
+/// A second session reads from the disk cache, even after the node restarts.
 fn warm(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let cold = read(arena, sum);
@@ -160,7 +161,7 @@ fn warm(arena: &mut Arena, sum: &str) {
     assert!(again < REST_BYTES, "{again} bytes after {cold}");
 }
 
-/// Home is the same machine here: what is in `/usr` is not fetched at all, nor kept.
+/// Files in `/usr` that the node also has (here, all of them) are neither fetched nor cached.
 fn system(arena: &mut Arena, _: &str) {
     if !need("system", "perl") {
         return;
@@ -180,7 +181,7 @@ fn system(arena: &mut Arena, _: &str) {
     );
 }
 
-/// Every piece on the disk is damaged in some way: all are fetched again, and kept again.
+/// Corrupted chunks are fetched and cached again.
 fn tampered(arena: &mut Arena, sum: &str) {
     arena.start_node();
     read(arena, sum);
@@ -203,7 +204,7 @@ fn tampered(arena: &mut Arena, sum: &str) {
     assert!(warm < REST_BYTES, "{warm}");
 }
 
-/// A home with another key has nothing of what the first has sent, and the other way round.
+/// Homes with different keys do not share cached contents.
 fn other_home(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let config = arena.work().join("other-config");
@@ -230,7 +231,7 @@ fn other_home(arena: &mut Arena, sum: &str) {
     assert!(second < REST_BYTES, "{second}");
 }
 
-/// No more is kept than may be, and what is read is right all the same.
+/// The cache stays within `bytes_max`, and reads remain correct.
 fn bounded(arena: &mut Arena, sum: &str) {
     arena.configure_node("[contents]\nbytes_max = 1000000\n");
     arena.start_node();
@@ -243,7 +244,7 @@ fn bounded(arena: &mut Arena, sum: &str) {
     }
 }
 
-/// Nothing is kept if nothing may be.
+/// `bytes_max = 0` disables the cache.
 fn none(arena: &mut Arena, sum: &str) {
     arena.configure_node("[contents]\nbytes_max = 0\n");
     arena.start_node();
@@ -254,13 +255,13 @@ fn none(arena: &mut Arena, sum: &str) {
     assert_eq!(pieces(arena), [""; 0].map(PathBuf::from));
 }
 
-/// The disk has less room than what may be kept.
+/// The disk fills up before the cache reaches its limit.
 fn full(arena: &mut Arena, sum: &str) {
     let folder = arena.node_cache();
     fs::create_dir_all(&folder).expect("the test may");
     let owner = fs::metadata(arena.work()).map(|status| std::os::unix::fs::MetadataExt::uid(&status));
     let options = format!("size=1M,mode=700,uid={}", owner.expect("it is there"));
-    // Other tests have nothing of this mount: it would have their nodes ask for everything again.
+    // Mount in a private namespace: a visible mount change would invalidate other tests' caches.
     let mut holder = Command::new("unshare")
         .args(["--mount", "sh", "-c"])
         .arg("mount -t tmpfs -o \"$1\" tmpfs \"$0\" && echo mounted && exec sleep 1000")
@@ -287,19 +288,19 @@ fn full(arena: &mut Arena, sum: &str) {
     holder.kill().and_then(|()| holder.wait()).expect("it lives");
 }
 
-/// Whoever changes the file, and whether or not its size and times show it: what is read is what is there.
+/// Reads return current data after any change, even one that preserves size and timestamps.
 fn changed(arena: &mut Arena, sum: &str) {
     arena.start_node();
     read(arena, sum);
     settled(arena);
     let data = arena.work().join("data");
-    // Between sessions.
+    // Change the file between sessions.
     arena.prepare("touch -r data times; printf other | dd of=data bs=1 seek=100000 conv=notrunc status=none; touch -r times data; md5sum < data > sum");
     let other = fs::read_to_string(arena.work().join("sum")).expect("just written");
     assert_ne!(sum, other);
     read(arena, &other);
     settled(arena);
-    // While a session reads it: by home, and by the guest itself, which also maps it.
+    // The guest changes the file during a session.
     let words = "md5sum < data; printf a | dd of=data bs=1 seek=5 conv=notrunc status=none; md5sum < data; \
                   echo now; read line; md5sum < data; truncate -s 2999999 data; md5sum < data; cat data data | md5sum";
     let mut job = script(arena, words);

@@ -1,4 +1,4 @@
-//! Programs on several machines that take turns and talk: `afield lock`, `mail` and `name`, at home and inside jobs.
+//! Coordination across machines: `afield lock`, `mail` and `name`, at home and inside jobs.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const HOMES: &str = r#"
         for home in a b; do $(as $home) $AFIELD trust add n$node $(sed -n 's/^listening on //p' node$node) $($(as $node) $AFIELD key --fingerprint) > /dev/null; done
     done"#;
 
-/// Two homes share a lock that three nodes give; one node is killed while it is held. All are on this machine.
+/// Two homes share a lock granted by three nodes, one of which is killed while the lock is held.
 const SHARED: &str = r#"
     $(as a) $AFIELD lock --at n1,n2,n3 x -- sh -c 'echo $AFIELD_LOCK_TOKEN > token; read go < go; echo released' & holder=$!
     until [ -s token ]; do sleep 0.01; done
@@ -51,7 +51,7 @@ fn homes_share_a_lock_of_several_nodes() {
     arena.expect_clean();
 }
 
-/// A token that goes to and fro between the homes, and a service that is found while one of its nodes is down.
+/// A token lock alternates between two homes, and a service is found while one of its nodes is down.
 const TRAVELLING: &str = r#"
     kill $node1
     for turn in 1 2 3; do for home in a b; do
@@ -77,7 +77,7 @@ fn tokens_and_names_go_between_homes() {
     arena.expect_clean();
 }
 
-/// Whoever holds a lock on a machine that is cut off loses it after its lease, and hears of that when it is found again.
+/// A holder that is partitioned loses its lock when the lease expires, and is notified on reconnection.
 #[test]
 fn a_cut_off_holder_loses_its_lock() {
     let mode = Mode {
@@ -103,7 +103,7 @@ fn a_cut_off_holder_loses_its_lock() {
     arena.expect_clean();
 }
 
-/// A home with three nodes of other machines; `None` if that is not to be tested.
+/// Starts a home with three TCP nodes. Returns `None` if the test is skipped.
 fn three_nodes(test: &str) -> Option<Arena> {
     let mode = Mode {
         place: Place::Tcp,
@@ -119,8 +119,9 @@ fn three_nodes(test: &str) -> Option<Arena> {
     Some(arena)
 }
 
-/// Everybody counts in one file. One holder is killed. Another one is cut off with all nodes: it loses the lock after its lease, programs at home go on, and those of the nodes do
-/// when they are found again.
+/// Several processes increment a counter file under a lock. One holder is killed. Another is partitioned
+/// along with all nodes and loses its lease. Processes at home continue, and those on nodes resume after
+/// reconnection.
 #[test]
 #[ignore = "long run"]
 fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
@@ -169,7 +170,7 @@ fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
     arena.expect_clean();
 }
 
-/// Neither who sends nor who looks for a name notices that a process goes to another node.
+/// Moving a process is transparent to message senders and name lookups.
 #[test]
 #[ignore = "long run"]
 fn mail_and_names_follow_processes_that_move() {
@@ -206,7 +207,8 @@ fn mail_and_names_follow_processes_that_move() {
     arena.expect_clean();
 }
 
-/// A script of home's, in which `$RUN` sends a command afield and `$AFIELD` is the program under test.
+/// Builds a script job at home, in which `$RUN` runs a command on the node and `$AFIELD` is the program under
+/// test.
 fn script(arena: &Arena, text: &str) -> Job {
     let program = arena.afield(&[]).arguments.remove(0);
     let words = |words: Vec<std::ffi::OsString>| {
@@ -223,7 +225,7 @@ fn script(arena: &Arena, text: &str) -> Job {
     job
 }
 
-/// What a script prints.
+/// Runs a script, expects success and returns its output.
 fn prints(arena: &Arena, text: &str) -> String {
     let outcome = arena.run(&script(arena, text));
     outcome.expect_exit(0);
@@ -238,7 +240,7 @@ fn begin(mode: Mode) -> Arena {
     arena
 }
 
-/// Two jobs and a program at home change a file in turn; one of them is killed while it holds the lock.
+/// Two jobs and a process at home increment a counter under a lock, whose first holder is killed.
 fn counter(mode: Mode) {
     let mut arena = begin(mode);
     let printed = prints(
@@ -284,7 +286,7 @@ fn mail(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Reads from one socket of the mailbox and writes to the other.
+/// A server and client that use a mailbox through plain sockets.
 const SERVER: &str = r#"
 import socket, sys
 def connect(name):

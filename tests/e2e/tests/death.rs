@@ -1,4 +1,4 @@
-//! Killing any part at any moment leaves nothing behind, and the survivors say what happened.
+//! Killing any afield process at any time leaves nothing behind, and the survivors report what happened.
 
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -16,21 +16,21 @@ modes! {
     changes in session_killed_while_files_change;
 }
 
-/// Of a file that is read again and again.
+/// Size of the file that guests read in a loop.
 const FILE_BYTES: u64 = 4 << 20;
 
-/// What is killed.
+/// The kind of process to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     Deputy,
     Guest,
     Init,
-    /// Has the node's kernel look at files.
+    /// The sandbox's revalidation helper.
     Looker,
     Agent,
     Node,
     Session,
-    /// Sees to the world's end when the session is gone.
+    /// The process that tears down the sandbox after its session has died.
     Stage,
 }
 
@@ -69,7 +69,7 @@ impl Part {
     }
 }
 
-/// Kills a part that is there, or waits until it is.
+/// Waits for a process of this kind to exist, then kills it.
 fn kill_part(arena: &Arena, part: Part, job: i32) {
     let until = Instant::now() + Duration::from_secs(10);
     loop {
@@ -85,7 +85,7 @@ fn kill_part(arena: &Arena, part: Part, job: i32) {
     }
 }
 
-/// A job that comes while its world dies gets another.
+/// A job that starts while the sandbox is dying gets a new sandbox.
 fn newcomers(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -98,7 +98,7 @@ fn newcomers(mode: Mode) {
     arena.expect_clean();
 }
 
-/// It is the node that is gone, also to a deputy which hears of its children's end first.
+/// A deputy reports the loss of the node even if it learns of its children's exits first.
 fn words(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -118,7 +118,7 @@ fn words(mode: Mode) {
     arena.expect_clean();
 }
 
-/// What a session keeps of files is being taken from its kernel, which may wait for the guests that read them: it ends all the same.
+/// A killed session exits even while a cache invalidation is blocked on guests that are reading the file.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));
     let mut arena = Arena::new(mode);
@@ -149,7 +149,7 @@ fn changes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A process that is about to end does not keep the agent from being stopped.
+/// An exiting process does not prevent `agent stop`.
 fn stops(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -163,7 +163,7 @@ fn stops(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A deputy that is killed before its guest is there, while the world is being made, takes it along all the same.
+/// Killing a deputy while the sandbox is still being created leaves no guest behind.
 fn starts(mode: Mode) {
     let mut random = Random::seeded(&format!("starts {mode:?}"));
     let mut arena = Arena::new(mode);
@@ -180,7 +180,7 @@ fn starts(mode: Mode) {
         )
         .expect("it has not been waited for");
         job.wait();
-        // Where it came too late to be of use, this one comes after it.
+        // If the killed job's guest is started late, this job is ordered after it.
         let next = arena.run(&arena.afield_script("exit 3"));
         assert_eq!(next.ended, Ended::Exit(3), "round {round}: {}", next.message());
         let left = arena
@@ -192,7 +192,7 @@ fn starts(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A guest that is killed before it is one, while it is being prepared or executes its program, is no job that nobody hears of.
+/// A guest that is killed during setup or `execve` still ends its job with a status.
 fn as_they_begin(mode: Mode) {
     let mut random = Random::seeded(&format!("as_they_begin {mode:?}"));
     let mut arena = Arena::new(mode);
@@ -240,7 +240,7 @@ fn as_they_begin(mode: Mode) {
     arena.expect_clean();
 }
 
-/// In the long run's four modes more than fifty of them.
+/// Kills a random process during a build: more than fifty times across the long run's four modes.
 fn kills(mode: Mode) {
     if !need("kills", "make") || !need("kills", "cc") {
         return;
@@ -259,10 +259,10 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare(PROJECT);
-    // A compiler that is killed leaves its own temporary files; those are not what is looked for.
+    // A killed compiler leaves temporary files; keep them out of the leftover check.
     let job = arena.start(&arena.afield_script("export TMPDIR=$PWD/p; exec make -s -j2 -C p"));
     let job_pid = job.pid();
-    // The moment is what is random here; nothing is waited for.
+    // This sleep picks a random moment; it does not wait for a condition.
     let moment = Duration::from_micros(random.below(700_000));
     let until = Instant::now() + moment;
     while Instant::now() < until {
@@ -302,25 +302,25 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
         .as_ref()
         .is_some_and(|victim| victim.pid == job_pid || victim.inner_pid == Some(job_pid));
     let is_expected = match part {
-        // Before it has executed its program, a guest is not the job yet: afield says that it could not be started.
+        // A guest killed before `execve` is reported as a failure to start.
         Some(Part::Guest) if is_root && outcome.ended == Ended::Exit(125) => {
             outcome.message().contains("afield: ")
         }
         Some(Part::Deputy | Part::Guest) if is_root => outcome.ended == killed,
-        // A compiler, say: then make fails.
+        // For example a compiler, in which case make fails.
         Some(Part::Deputy | Part::Guest) => matches!(outcome.ended, Ended::Exit(_)),
         Some(Part::Init | Part::Looker) => outcome.ended == killed || outcome.ended == Ended::Exit(125),
         Some(Part::Agent | Part::Node | Part::Session) => {
             outcome.ended == Ended::Exit(125) && outcome.message().contains("afield: ")
         }
-        // Nobody needs it before the session has ended.
+        // The stage process is not needed until the session ends, so the build must succeed.
         Some(Part::Stage) => false,
         None => true,
     };
     let message = outcome.message();
     assert!(is_expected || is_done, "{what}\n{}\n{message}", outcome.ended);
 
-    // Whoever survived can be used again.
+    // The surviving processes must still be usable.
     if part != Some(Part::Node) {
         let again = arena.run(&arena.afield_script("exit 9"));
         assert_eq!(
@@ -331,7 +331,7 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
             again.trouble.join("\n")
         );
     }
-    // What make had started when it was killed comes to its own end, as natively.
+    // Children of a killed make finish by themselves, as they do natively.
     arena.wait_for_orphans();
     let left = arena.finish();
     assert!(left.is_empty(), "{what}\n{}", left.join("\n"));

@@ -1,4 +1,4 @@
-//! Bad input and bad peers: a clear message, the right exit status, and nothing changed.
+//! Bad input and bad peers must give a clear message and the right exit status, without side effects.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -20,25 +20,29 @@ const EMBEDDED: Mode = Mode {
 };
 
 user_cases! {
-    /// An ordinary user cannot read it, at home or elsewhere. The user is told what can be done; what natively runs is refused as if it could not.
+    /// An execute-only program runs natively, but an unprivileged user cannot read it for the node. It fails
+    /// with status 126 and a hint.
     execute_only: Case::home("cp /bin/true e; chmod 111 e; if [ -z \"$AF\" ] && [ $(id -u) != 0 ]; then echo 126; echo 126; echo told; else $AF ./e 2> 1; echo $?; $AF sh -c ./e 2> 2; echo $?; [ $(id -u) = 0 ] || { grep -q 'e may be executed but not read.*afield run --on home' 1 && grep -q 'e may be executed but not read' 2 && echo told; }; fi; rm -f 1 2; chmod 755 e");
     unreadable_working_directory: Case::home("mkdir -p d/e; cd d/e; chmod 0 ..; $AF sh -c '/bin/pwd; ls; echo $?' 2>/dev/null; cd ../..; chmod 700 d 2>/dev/null; true");
     unreadable_directory: Case::guest("mkdir d; echo x > d/f; chmod 0 d; ls d; cat d/f; (cd d); echo $?; chmod 700 d; cat d/f; ls /root >/dev/null; echo $?");
 }
 
 cases! {
-    /// A tmpfs of one megabyte, in a mount namespace of its own.
+    /// Fills a 1 MiB tmpfs in a private mount namespace.
     full_disk: Case::home("[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=1m,nr_inodes=20 none t && cd t && $AF sh -c \"head -c 3000000 /dev/zero > big; echo \\$?; stat -c %s big; echo x > small; echo \\$?; echo more >> big; echo \\$?; rm big; echo x > small; echo \\$?; cat small; for i in \\$(seq 30); do : > n\\$i || break; done; ls | wc -l; cp small n1; dd if=/dev/zero of=d bs=64k count=40 conv=fsync 2>&1 | head -n 1\"; ls | wc -l'").tools(&["unshare"]);
     file_size_limit: Case::home("ulimit -f 8; $AF sh -c 'seq 1 100000 > f'; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000 > g; echo $?'; stat -c %s g; $AF sh -c 'head -c 4096 /dev/zero > h; echo $?; truncate -s 1M h; echo $?'; $AF true");
     file_size_limit_on_output: Case::home("ulimit -f 8; $AF seq 1 100000 > f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000' > g; echo $?");
-    /// What is appended, or written where others have written, has its place at home.
+    /// The file size limit applies at home's offset for appends and for descriptors shared with other
+    /// writers.
     file_size_limit_on_appended: Case::home("head -c 7000 /dev/zero > f; ulimit -f 16; $AF seq 1 100000 >> f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; echo x; truncate -s 5000 /dev/stdout; head -c 200 /dev/zero; echo $?; truncate -s 9000 /dev/stdout; echo $? >&2' >> f; echo $?; stat -c %s f; (head -c 100 /dev/zero; $AF seq 1 100000; echo $?) > g; stat -c %s g");
-    /// Pipes are not files. The agent is there before the limit, which an ordinary one cannot get rid of.
+    /// The file size limit does not apply to pipes. The agent starts first, because it could not lift the
+    /// limit without privileges.
     file_size_limit_on_pipes: Case::home_bash("$AF true; ulimit -f 0; $AF seq 1 100000 | md5sum; seq 1 100000 | $AF sh -c 'cat; echo x > f; echo $?' 2> /dev/null | tail -n 1; $AF true; echo $?");
     memory_limit: Case::home("ulimit -v 200000; $AF perl -e '$x = \"x\" x 500_000_000' 2>&1 | head -c 14; $AF true; echo $?").tools(&["perl"]);
 }
 
-/// Runs `afield run` with these arguments, which cannot work: status 125, a message with these words, nothing else.
+/// Runs `afield` with `arguments` and expects status 125, a short message that contains `words`, and no other
+/// output.
 #[track_caller]
 fn refused(arena: &Arena, arguments: &[&str], words: &[&str]) -> Outcome {
     let started = Instant::now();
@@ -86,7 +90,7 @@ fn unreachable_node() {
         &["run", "--on", "no-such-host.invalid:7070", "true"],
         &["no-such-host.invalid"],
     );
-    // The agent goes on.
+    // The agent still works.
     arena.run(&arena.afield(&["run", "true"])).expect_exit(0);
     arena.expect_clean();
 }
@@ -111,15 +115,16 @@ fn unreachable_node_over_the_cable() {
     arena.expect_clean();
 }
 
-/// Nobody's key.
+/// A fingerprint that matches no real key.
 const KEY: &str = "SHA256:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// A peer on loopback that does `serve` with its one connection, and the message that a job gets.
+/// Runs a job against a mock node on loopback that handles one connection with `serve`, and expects a clean
+/// error.
 fn peer(serve: impl FnOnce(TcpStream) + Send + 'static) {
     peer_with_key(KEY, serve);
 }
 
-/// The same for a peer whose key is this.
+/// Like `peer`, for a mock node with this key.
 fn peer_with_key(key: &str, serve: impl FnOnce(TcpStream) + Send + 'static) {
     let mut arena = Arena::new(EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -164,7 +169,7 @@ fn peer_of_another_version() {
     });
 }
 
-/// An agent that ends while a node thinks about its session tells that node.
+/// An agent that stops while waiting for a node's welcome closes the session explicitly.
 #[test]
 fn agent_that_ends_meanwhile() {
     let mut arena = Arena::new(EMBEDDED);
@@ -185,14 +190,14 @@ fn agent_that_ends_meanwhile() {
     reader.set_timeout(Some(Duration::from_secs(20))).unwrap();
     assert_eq!(reader.read_frame().unwrap().kind, Kind::Hello);
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
-    // Not that nothing was heard any more: that it is over.
+    // Expect an orderly close, not a timeout.
     let ended = reader.read_frame();
     assert!(matches!(ended, Err(stream::LinkError::Closed)), "{ended:?}");
     job.wait().expect_exit(125);
     arena.expect_clean();
 }
 
-/// A node whose connections begin with another protocol says so before anything else.
+/// A node with another protocol version refuses in its reply to the preamble.
 #[test]
 fn peer_of_another_protocol() {
     peer(|mut socket| {
@@ -228,7 +233,7 @@ fn peer_that_says_nothing() {
     });
 }
 
-/// A node survives what is no home, and serves the next one.
+/// A node survives garbage connections and then serves a real home.
 #[test]
 fn garbage_for_a_node() {
     let mut arena = Arena::new(EMBEDDED);
@@ -245,7 +250,7 @@ fn garbage_for_a_node() {
     let mut stream = TcpStream::connect(&address).unwrap();
     stream.write_all(&hello).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    // It answers with a refusal or hangs up, but soon.
+    // The node must refuse or disconnect promptly.
     assert!(
         stream.read_to_end(&mut Vec::new()).is_ok(),
         "the node keeps a stranger's connection"
@@ -273,7 +278,7 @@ fn address_in_use() {
     arena.expect_clean();
 }
 
-/// Without `/dev/fuse` nothing can run afield; the message says what is missing.
+/// Without `/dev/fuse` no job can run, and the error names the cause.
 #[test]
 fn no_fuse_device() {
     let mut arena = Arena::new(EMBEDDED);

@@ -1,4 +1,4 @@
-//! `afield explain` and `afield ps`: the round trips of programs that make a known number of them.
+//! `afield explain` and `afield ps` count the round trips of a program that makes a known number of them.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -12,7 +12,7 @@ modes! {
     unknown in others_are_not_explained;
 }
 
-/// As the program has it.
+/// Operations per step. Must match the `trips` program.
 const COUNT: u64 = 20;
 
 fn json(arena: &Arena, arguments: &[&str]) -> Value {
@@ -31,7 +31,7 @@ fn trips(explained: &Value, whose: &str, cause: &str, operation: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// A job that goes on when it is told.
+/// A job that advances one step at a time on request.
 struct Stepped {
     job: Running,
     go: File,
@@ -39,13 +39,13 @@ struct Stepped {
 }
 
 impl Stepped {
-    /// With a node that keeps what it knows of files, or one that does not.
+    /// Starts the `trips` program. `keeps` enables the node's file cache.
     fn start(arena: &Arena, keeps: bool) -> Self {
         arena.prepare("mkfifo go; for i in $(seq 0 19); do echo $i > old$i; done");
         arena.install_program("trips");
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = arena.prefix();
-        // It does nothing but wait for home.
+        // Without `--stay` the job would move home, since it only waits for round trips.
         job.arguments.insert(2, "--stay".into());
         job.arguments.push(arena.bin().join("trips").into());
         job.environment
@@ -64,7 +64,7 @@ impl Stepped {
         }
     }
 
-    /// Has it do what comes next, and gives how often each of these was counted: `whose cause operation`.
+    /// Runs the next step and returns the increase of each counter, given as `[whose, cause, operation]`.
     fn step<const N: usize>(&mut self, arena: &Arena, done: &str, what: [[&str; 3]; N]) -> [u64; N] {
         self.go.write_all(b"x").expect("the FIFO is open");
         self.job.until_output(&format!("{done}\n"));
@@ -103,19 +103,19 @@ fn count(mode: Mode, keeps: bool) {
     ];
     let [missed, revalidated] = job.step(&arena, "seen", lookups);
     assert_eq!(revalidated, 0);
-    // A node that is far away may have been told of all names in the directory before.
+    // A remote node may already have had the whole directory prefetched.
     let is_told = keeps && mode.place == Place::Tcp;
     assert!(missed == COUNT || is_told && missed < COUNT, "{missed}");
     let again = if keeps { 0 } else { COUNT };
     assert_eq!(job.step(&arena, "seen again", lookups), [0, again]);
-    // Whoever locks a file that he makes has the lock with the file, before anybody else can.
+    // A process that locks the files it creates gets each lock with the create, before any other process can.
     job.step(&arena, "known", []);
     let locked = job.step(
         &arena,
         "locked",
         [["process", "change", "create"], ["process", "change", "lock"]],
     );
-    // A lock that nobody has asked for is given back after a second, and is asked for if the program stood still for so long.
+    // An unclaimed speculative lock is released after a second, so a stalled program has to request some.
     assert!(locked[0] == COUNT && locked[1] <= COUNT / 2, "{locked:?}");
     let born = job.step(
         &arena,
@@ -144,7 +144,7 @@ fn count(mode: Mode, keeps: bool) {
 
     job.go.write_all(b"x").expect("the FIFO is open");
     job.job.wait().expect_exit(0);
-    // It can be asked about after its end.
+    // The statistics remain available after the job has exited.
     arena.wait_for_orphans();
     let ended = explain(&arena, pid);
     assert_eq!(
@@ -166,7 +166,7 @@ fn unknown(mode: Mode) {
             "{}",
             outcome.message()
         );
-        // Once without an agent, and once with one.
+        // Start an agent, so that the second iteration has one.
         arena.run(&arena.afield_script("true")).expect_exit(0);
     }
     arena.expect_clean();
@@ -187,7 +187,7 @@ mod on_a_long_link {
     }
 }
 
-/// A round trip on a longer link takes so much longer.
+/// The measured round-trip time includes the link's added latency.
 fn delayed(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -196,7 +196,7 @@ fn delayed(mode: Mode) {
     let made = job.step(&arena, "made", [["process", "change", "mkdir"]]);
     assert_eq!(made, [COUNT]);
     let pid = job.job.pid();
-    // As soon as one has been measured.
+    // Wait for the first measurement.
     let deadline = Instant::now() + Duration::from_secs(20);
     let measured = loop {
         match explain(&arena, pid)["rtt_seconds"].as_f64() {

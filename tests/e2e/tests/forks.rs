@@ -1,4 +1,5 @@
-//! Processes that fork far from home: home has the next children's deputies ready, and nobody sees a difference.
+//! Forking on a distant node, where home pre-forks deputies for future children. Programs must see no
+//! difference.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ far_modes! {
     counts in forks_that_nobody_waits_for;
 }
 
-/// Long enough for any machine.
+/// Job timeout, generous enough for slow machines.
 const BOUND: Duration = Duration::from_secs(120);
 
-/// An arena with a node that is 10 ms away.
+/// Creates an arena whose node has a 10 ms delay in each direction.
 fn far(mode: Mode) -> Option<Arena> {
     if !need("forks", "python3") {
         return None;
@@ -46,12 +47,12 @@ fn run(arena: &Arena, is_far: bool, words: &[&str]) -> Outcome {
     arena.run(&job)
 }
 
-/// The program does the same at home and far away.
+/// Asserts that a program behaves the same natively and on a distant node.
 fn compare(mode: Mode, words: &[&str]) {
     let Some(mut arena) = far(mode) else { return };
     let native = run(&arena, false, words);
     native.expect_exit(0);
-    // Its files and home's answers are at hand the second time: it is quicker.
+    // The second run has warm caches and thus different timing.
     for _ in 0..2 {
         let afield = run(&arena, true, words);
         assert_eq!(
@@ -87,7 +88,7 @@ fn shells(mode: Mode) {
     compare(mode, &["bash", "-c", SHELL]);
 }
 
-/// What has changed since the last fork, so that whoever is ready for the next child has not got it from there.
+/// Changes process attributes between forks, so that a pre-forked deputy cannot have inherited them.
 const INHERITANCE: &str = r#"
 import os, resource, signal, socket, subprocess, sys
 def child(look):
@@ -144,7 +145,7 @@ fn inheritance(mode: Mode) {
     compare(mode, &["python3", "-c", INHERITANCE]);
 }
 
-/// Nobody waits for a child that there is not, or hears of its end.
+/// Pre-forked deputies are invisible to `wait` and cause no `SIGCHLD`.
 const WAITS: &str = r#"
 import os, signal, time
 told = []
@@ -178,7 +179,8 @@ fn waits(mode: Mode) {
     compare(mode, &["python3", "-c", WAITS]);
 }
 
-/// A signal for the group finds every child that has been made before, wherever that is known.
+/// A signal to the process group reaches every child forked before it, even if home has not yet seen the
+/// fork.
 const GROUPS: &str = r#"
 import contextlib, os, signal
 # It may be the first of a session.
@@ -201,7 +203,7 @@ fn groups(mode: Mode) {
     compare(mode, &["python3", "-uc", GROUPS]);
 }
 
-/// Of 80 forks, half of them by subshells.
+/// A script that forks about 80 times, partly from subshells.
 const COUNTED: &str = "for i in $(seq 26); do x=$(echo $(echo $i)); y=$(:); done; echo $x";
 
 fn counts(mode: Mode) {

@@ -1,8 +1,9 @@
-//! Processes that are moved from home to a node and back while they run: whoever waits for them notices nothing.
+//! Moves running processes from home to a node and back, transparently to their parents.
 
 use afield_e2e::{Case, cases};
 
-/// `go PID PLACE…` moves a process to `node` or `home`, in turn, and then says that it is enough. Natively nothing is moved.
+/// Defines `go PID PLACE…`, which moves a process to each of `node` or `home` in turn and then creates the
+/// file `enough`. The native run moves nothing.
 const GO: &str = r#"
 case $AF in *--on*) far=${AF#*--on }; far=${far%% *};; *) far=embedded;; esac
 go() {
@@ -15,7 +16,7 @@ go() {
 }
 "#;
 
-/// Runs a command, moves it as soon as it has said something, and shows all that it says.
+/// Builds a case that runs a command, moves it after its first output, and prints its output.
 fn moved(command: &str, places: &str) -> Case {
     Case::home_bash(&format!(
         "{GO}{command} > out & p=$!; until [ -s out ]; do sleep 0.05; done; go $p {places}; wait $p; echo $?; cat out"
@@ -26,16 +27,16 @@ fn moved(command: &str, places: &str) -> Case {
 }
 
 cases! {
-    /// A shell with a child of before and others of after, and a handler.
+    /// A shell with a signal handler and with children from before and after the move.
     shell: moved("bash shell.sh", "node");
-    /// Its child stays on the node.
+    /// A shell moves home while its child stays on the node.
     shell_comes_home: moved("$AF bash shell.sh", "home");
-    /// Threads that talk by pipes and sockets, one of them through `epoll`; the time of a wait; files that are open.
+    /// Threads that communicate through pipes, sockets and `epoll`, with a timed wait and open files.
     threads: moved("python3 threads.py", "node home").tools(&["python3"]);
-    /// A directory that is read in part, and names that are opened relative to it; there, and when it has come back.
+    /// A partly read directory and `dir_fd`-relative calls survive a move to the node and back.
     directories: moved("python3 directories.py", "node").tools(&["python3"]);
     directories_come_back: moved("python3 directories.py", "node home").tools(&["python3"]);
-    /// Home instead of failing.
+    /// A guest that mounts moves home instead of failing.
     mounting: Case::guest("[ $(id -u) = 0 ] || r=-Ur; mkdir t; unshare $r -m sh -c 'mount -t tmpfs none t && echo inside > t/f; cat t/f'; echo $?; ls t").tools(&["unshare"]);
 }
 

@@ -1,4 +1,4 @@
-//! What others at home see of a job, and can do to it.
+//! Observing and controlling a job from other processes at home.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -34,7 +34,7 @@ fn listed(mode: Mode) {
     let mut arena = Arena::new(mode);
     let job = start(&mut arena, "sleep 1001 & echo ready; exec sleep 1000");
     let pid = job.pid().to_string();
-    // The exec may be under way still.
+    // The `exec` may still be in progress.
     let sleeps = |process: &Process| process.session == job.pid() && process.command_line == "sleep 1000";
     assert!(
         arena.watch().until_some(BOUND, sleeps).is_some(),
@@ -156,11 +156,11 @@ fn no_leak(mode: Mode) {
             arena.run(&arena.afield_script(script)).expect_exit(3);
         }
     };
-    // The first ten are for what is made once.
+    // The first ten jobs absorb one-time allocations.
     run();
     let before = count(&arena);
     run();
-    // What the last one had goes when it has ended.
+    // The last job's resources are released asynchronously.
     let until = Instant::now() + BOUND;
     loop {
         let after = count(&arena);
@@ -178,7 +178,7 @@ fn no_leak(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Descriptors and threads of agent and node together, once what has ended is gone.
+/// Counts the descriptors and threads of the agent and node, once all guests have exited.
 fn count(arena: &Arena) -> [(&'static str, usize); 2] {
     let left = arena.watch().until_none(BOUND, Process::is_guest);
     assert!(left.is_empty(), "{left:?}");

@@ -1,8 +1,8 @@
-//! Programs in several languages, and what their run-time systems ask of a kernel.
+//! Programs in several languages, which exercise the kernel features that their runtimes use.
 
 use afield_e2e::{Case, cases, user_cases};
 
-/// A script of Python as a whole job.
+/// Builds a case that runs a Python script on the node.
 fn python(script: &str) -> Case {
     let case = Case::guest("exec python3 -u script.py")
         .tools(&["python3"])

@@ -1,5 +1,5 @@
-//! Connections between home and node that are cut, stall, stay half-open, or are tampered with, while home's address changes: what runs afield
-//! shows nothing of it but pauses. When there is no way any more, both ends say so, and nothing is left.
+//! Links that are cut, stalled, left half-open or corrupted while home's address changes. Jobs only pause. If
+//! reconnecting is impossible, both ends give up and leave nothing behind.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ const CUTS: &[&str] = &["cut"];
 const DAMAGED: &[&str] = &["damage"];
 const ALL: &[&str] = &["cut", "stall", "hole"];
 
-/// Between home and node, as root and as an ordinary user; or once, where what is tried is the link alone.
+/// Generates tests as root and as an unprivileged user, or only once for tests of the link alone.
 macro_rules! over_a_bad_link {
     (link alone: $($name:ident)*) => { $(
         mod $name {
@@ -57,7 +57,7 @@ fn disturb(faults: &'static [&'static str]) -> impl FnOnce(&mut Arena) {
     }
 }
 
-/// Nothing is shown by a link that was never lost.
+/// Reports a failure if the link was never resumed, since the test then proves nothing.
 fn resumed(arena: &Arena) -> Vec<String> {
     let listed = arena.run(&arena.afield(&["ps", "--links", "--json"]));
     let text = String::from_utf8_lossy(&listed.stdout).into_owned();
@@ -78,7 +78,7 @@ fn check(name: &str, case: Case, mode: Mode, faults: &'static [&'static str]) {
     check_with(name, &case, mode, disturb(faults), resumed);
 }
 
-/// A parallel build: forks, executions, small files, pipes of the jobserver.
+/// A parallel build: forks, execs, small files and jobserver pipes.
 fn build(mode: Mode) {
     let case = Case::guest(
         "export TMPDIR=$PWD/p; make -s -j2 -C p; echo $?; p/program; make -C p; md5sum p/program; rm -rf p",
@@ -97,7 +97,7 @@ fn build_stalled(mode: Mode) {
     check("build_stalled", case, mode, ALL);
 }
 
-/// A database: locks, ordered writes, synchronous ones.
+/// A database: locks, ordered writes and synchronous writes.
 fn sqlite(mode: Mode) {
     let case = Case::guest(
         "sqlite3 d 'create table t(a integer primary key, b text); create index i on t(b);'; \
@@ -109,7 +109,7 @@ fn sqlite(mode: Mode) {
     check("sqlite", case, mode, ALL);
 }
 
-/// Much data both ways, each byte once.
+/// Bulk data in both directions arrives exactly once.
 fn transfer(mode: Mode) {
     let case = Case::guest(
         "seq 1 1000000 > numbers; md5sum numbers; sort -rn numbers | md5sum; tr 0-9 a-j < numbers | gzip -n | md5sum; cat numbers - | wc -c; rm numbers",
@@ -119,7 +119,7 @@ fn transfer(mode: Mode) {
     check("transfer", case, mode, CUTS);
 }
 
-/// Somebody on the way plays bytes again, or changes them: it costs the connection, and no more.
+/// Replayed or modified bytes cost only the current connection.
 fn tampered(mode: Mode) {
     let case = Case::guest(
         "for i in 1 2 3 4 5 6 7 8; do seq $i 100000 > numbers; md5sum numbers; sort -rn numbers | md5sum; done; rm numbers",
@@ -128,16 +128,15 @@ fn tampered(mode: Mode) {
     check("tampered", case, mode, DAMAGED);
 }
 
-/// Nothing reaches the node any more on a connection that still brings home what the node says; the other way round; or neither, as
-/// behind an address translator that has forgotten the connection. It is noticed although nobody has anything to say, and although
-/// somebody has.
+/// A connection drops traffic to the node, from the node, or both (as behind a NAT that has lost its
+/// mapping). This is detected on idle and on busy links.
 fn half_open(mode: Mode) {
     const FAULTS: [(&str, &[&str]); 3] = [("deaf", &["deaf"]), ("mute", &["mute"]), ("silent", &["silent"])];
     let scripts = [
         "echo begun; sleep 3; echo slept; for i in 1 2 3 4 5; do echo $i >> f; sleep 2; done; cat f; rm f",
         "for i in $(seq 12); do echo $i >> f; seq $i 20000 | md5sum; sleep 0.2; done; cat f; rm f",
     ];
-    // All of them spend their time waiting.
+    // Run the cases in parallel, since they mostly sleep.
     std::thread::scope(|scope| {
         for (fault, faults) in FAULTS {
             for (script, kind) in scripts.into_iter().zip(["idle", "busy"]) {
@@ -148,7 +147,7 @@ fn half_open(mode: Mode) {
     });
 }
 
-/// An interactive shell with its jobs.
+/// An interactive shell with job control.
 fn session(mode: Mode) {
     let Some(pair) = Pair::open_with(mode, "session", &Session::bash(), &["bash"], disturb(CUTS)) else {
         return;
@@ -165,7 +164,7 @@ fn session(mode: Mode) {
         pair.until("Stopped                 cat\n$");
         pair.line("fg", "fg\ncat");
         pair.keys("\x04");
-        // What is waited for must not be on the screen yet.
+        // The awaited text must not already be on the screen.
         pair.line(
             &format!("clear; echo status $? of $(({round}+20))"),
             &format!("status 0 of {}\n$", round + 20),
@@ -175,7 +174,7 @@ fn session(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(7));
 }
 
-/// While the link is down a guest does not compute; when it is back, it goes on.
+/// A guest is frozen while the link is down and resumes when it returns.
 fn frozen(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("60");
@@ -212,8 +211,7 @@ fn frozen(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The way to the node is gone for good: home says so when the grace time is over, and so does the node, which
-/// leaves nothing.
+/// The node becomes permanently unreachable. After the grace period, home reports it and the node cleans up.
 fn grace_over(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("3");
@@ -239,7 +237,7 @@ fn grace_over(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The node's daemon is another one when home comes back: it does not know the session, and home is told so at once.
+/// A restarted node daemon does not know the session, and the reconnecting home fails immediately.
 fn refused_after(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("60");

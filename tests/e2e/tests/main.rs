@@ -1,4 +1,5 @@
-//! All end-to-end tests, as one program: it is linked once, and its tests share the processors. A family is a module.
+//! All end-to-end tests, one module per family. A single binary is linked only once and schedules all tests
+//! across the CPUs.
 
 mod ahead;
 mod bench;

@@ -1,8 +1,9 @@
-//! Real programs that are moved between home and three nodes while they work, at random moments: whoever uses them notices nothing.
+//! Moves real programs between home and three nodes at random moments, transparently to their clients.
 
 use afield_e2e::{Case, Mode, Place, Random, check_with, rounds};
 
-/// `wander.py PID COUNT [--job]` moves a process so many times, or until it ends, and then says that it is enough. Between two moves it runs for up to `PAUSE` seconds. Natively nothing is moved.
+/// `wander.py PID COUNT [--job]` moves a process `COUNT` times or until it exits, then creates the file
+/// `enough`. It waits up to `PAUSE` seconds between moves. The native run moves nothing.
 const WANDER: &str = r"
 import os, random, select, subprocess, sys, time
 afield, *rest = os.environ['AF'].split() or ['']
@@ -29,10 +30,11 @@ open('enough', 'w').close()
 const TO_NODE: &str =
     r#"to_node() { local on=${AF#*--on }; [ -z "$AF" ] || ${AF%% run*} move $p ${on%% *} > /dev/null; }"#;
 
-/// What programs in Python begin with.
+/// Common prelude of the Python programs.
 const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.path.exists('enough')\n";
 
-/// Runs `script` at home, where these Python programs are, and `wander` moves what has the pid `$p`: `tool`, as a rule.
+/// Runs `script` at home with the Python `programs` installed. In the script, `wander` moves process `$p`,
+/// usually `tool`.
 fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)], (short, long): (u32, u32)) {
     let mode = Mode::of_case(Place::Tcp, false);
     if !mode.is_wanted(name) {
@@ -55,7 +57,7 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
     check_with(name, &case, mode, prepare, |_| Vec::new());
 }
 
-/// Eight clients that check each answer, from home.
+/// Eight Redis clients at home that verify every reply.
 const REDIS_CLIENTS: &str = r"
 import socket
 wrong = []
@@ -88,7 +90,7 @@ fn redis() {
     );
 }
 
-/// Six clients that compare what they get.
+/// Six HTTP clients that verify every response.
 const HTTP_CLIENTS: &str = r"
 import http.client
 wrong = []
@@ -106,7 +108,8 @@ for each in clients: each.start()
 for each in clients: each.join()
 print('wrong:', wrong)";
 
-/// One thread polls what has become home's by a move, while another makes processes that have the same epoll instance.
+/// One thread polls a socket that a move turns into a home object, while another forks children that share
+/// the epoll instance.
 const POLLING: &str = r"
 import select, socket, subprocess
 def others():
@@ -123,7 +126,7 @@ fn polling() {
     moved("polling", "python3", script, &[("polling.py", POLLING)], (8, 300));
 }
 
-/// One thread passes files that it has just written to another one, which reads them.
+/// One thread passes descriptors of freshly written files to another, which reads them.
 const PASSING: &str = r"
 import socket, tempfile
 wrong = []
@@ -149,7 +152,7 @@ fn passing() {
     moved("passing", "python3", script, &[("passing.py", PASSING)], (8, 300));
 }
 
-/// Passes a file to itself, and receives it only when it is told to.
+/// A program that sends itself a descriptor and receives it only on request.
 const UNRECEIVED: &str = r"
 import socket
 listener = socket.socket(socket.AF_UNIX); listener.bind('name'); listener.listen()
@@ -159,7 +162,7 @@ def meet(): open('gate', 'w').close(); open('gate2').read()
 meet(); file = socket.recv_fds(b, 1, 1)[1][0]
 meet(); print(os.read(file, 9))";
 
-/// The node keeps a descriptor that is on its way to a guest, so a move has to wait until that is received.
+/// An in-flight descriptor is held by the node, so a move must wait until the guest has received it.
 #[test]
 fn unreceived() {
     let script = "echo text > data; mkfifo gate gate2; $AF python3 unreceived.py & p=$!
@@ -175,7 +178,7 @@ fn unreceived() {
     );
 }
 
-/// Locks a byte, and another one through a second descriptor, each when it is told to.
+/// A program that, on request, locks one byte and then another through a second descriptor.
 const RELOCKING: &str = r"
 import fcntl
 def meet(): open('gate', 'w').close(); open('gate2').read()
@@ -183,14 +186,14 @@ meet()
 for byte in 0, 10:
     fcntl.lockf(os.open('data', os.O_RDWR), fcntl.LOCK_EX, 1, byte); meet()";
 
-/// Says of these bytes whether another process has locked them.
+/// A program that reports whether another process has locked bytes 0 and 10.
 const LOCKED: &str = r"
 import fcntl
 for byte in 0, 10:
     try: fcntl.lockf(os.open('data', os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte); print(byte, 'is free')
     except BlockingIOError: print(byte, 'is locked')";
 
-/// A record lock that was taken at home stays when the process opens the file anew on a node and locks more of it.
+/// A record lock taken at home survives when the process reopens the file on a node and locks another range.
 #[test]
 fn relocking() {
     let script = "echo text > data; mkfifo gate gate2; $AF python3 relocking.py & p=$!
@@ -243,7 +246,7 @@ fn pipe_buffers_and_mount_ids() {
     );
 }
 
-/// A master and its workers, which share memory and go together.
+/// The nginx master and its workers share memory and move together.
 #[test]
 fn nginx() {
     let script = "mkdir www state; head -c 700 clients.py > www/small; seq 300000 > www/large
@@ -260,7 +263,7 @@ fn nginx() {
     );
 }
 
-/// Transactions, while home makes others.
+/// A program that runs SQLite transactions, concurrently as a guest and at home.
 const DATABASE: &str = r"
 import sqlite3, time
 own, mode = sys.argv[1:]
@@ -286,7 +289,7 @@ fn database(name: &str, mode: &str, counts: (u32, u32)) {
     moved(name, "python3", &script, &[("base.py", DATABASE)], counts);
 }
 
-/// It holds a lock all the time, on memory that it has mapped.
+/// In WAL mode, SQLite permanently holds a lock on a mapped file.
 #[test]
 fn sqlite() {
     database("sqlite", "wal", (5, 300));
@@ -298,7 +301,7 @@ fn sqlite_with_a_journal() {
     database("sqlite_with_a_journal", "delete", (5, 300));
 }
 
-/// Starts a program in a terminal, and types there.
+/// Python prelude that starts a program on a pseudo-terminal and types into it.
 const TYPIST: &str = r"
 import pty, signal
 words = os.environ['AF'].split() + sys.argv[1:]
@@ -337,7 +340,7 @@ fn in_terminal(name: &str, tool: &'static str, command: &str, dialog: &str) {
     );
 }
 
-/// Its children stay where it has made them.
+/// The shell's children stay on the machine where they were forked.
 #[test]
 fn bash() {
     let dialog = r"
@@ -385,7 +388,7 @@ int f$i(void) { return printf(\\\"$i \\\"); }\" > f$i.c; done
     moved("make", "make", script, &[], (10, 100));
 }
 
-/// Clients of a server that answers each line with the same and something more.
+/// Clients of a server that echoes each line with a sequence number.
 const LINE_CLIENTS: &str = r"
 import socket
 wrong = []
@@ -486,7 +489,7 @@ fn find() {
     moved("find", "find", script, &[("reader.py", SLOW_READER)], (5, 100));
 }
 
-/// Its threads must keep their ids.
+/// Go programs need their thread IDs preserved.
 #[test]
 #[ignore = "long run"]
 fn go() {
@@ -500,7 +503,7 @@ func main() { l, e := net.Listen("tcp", "127.0.0.1:" + os.Getenv("PORT")); if e 
     lines("go", "go", &prepare, "./server");
 }
 
-/// It locks a file for as long as it lives.
+/// The JVM holds a file lock for its whole life.
 #[test]
 #[ignore = "long run"]
 fn java() {
@@ -517,7 +520,7 @@ public class Server { public static void main(String[] a) throws Exception {
     );
 }
 
-/// Runs a module of CPython's tests, and says how each of them ends.
+/// Runs one module of CPython's test suite and records each test's result.
 const TESTS: &str = r"
 import unittest
 from test import support
@@ -544,7 +547,7 @@ def chosen(tests):
         elif not any(name in test.id() for name in ('VSOCK', 'pidfd_send', 'UDPLITE', 'testSourceAddress', 'testSendmsgDontWait')): yield test
 unittest.TestSuite(chosen(unittest.defaultTestLoader.loadTestsFromName('test.test_' + sys.argv[1]))).run(Results())";
 
-/// One process runs them, and makes hundreds of others.
+/// Moves the process that runs a CPython test module, which forks hundreds of children.
 fn cpython(module: &str) {
     let script = format!(
         "$AF python3 tests.py {module} > noise 2>&1 & p=$!; until [ -s results ]; do sleep 0.05; done; PAUSE=1 wander; wait $p; echo $?; cat results; rm -rf results noise"

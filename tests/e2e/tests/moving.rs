@@ -1,8 +1,9 @@
-//! Running processes that are moved between two nodes, and do what they do natively.
+//! Processes that are moved between two nodes behave as they do natively.
 
 use afield_e2e::{Case, Random, far_cases};
 
-/// `go PID COUNT [--job]` moves a process, or all of its job, to the other node and back, so many times, and then says that it is enough. Natively nothing is moved. With 0 it stays on the other node.
+/// Defines `go PID COUNT [--job]`, which moves a process or job to the other node and back `COUNT` times,
+/// then creates the file `enough`. With 0 it moves one way only. The native run moves nothing.
 const GO: &str = r#"
 far=${AF#*--on }; far=${far%% *}
 go() {
@@ -16,7 +17,8 @@ go() {
 }
 "#;
 
-/// Runs a Python program afield, moves it as soon as it has said something, and shows all that it says. It ends when it finds that it is enough.
+/// Builds a case that moves a Python guest after its first output. The program exits once the file `enough`
+/// exists.
 fn moved(program: &str, count: u32) -> Case {
     let script = format!(
         "{GO}$AF python3 program.py > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p {count}; wait $p; echo $?; cat out"
@@ -29,30 +31,30 @@ fn moved(program: &str, count: u32) -> Case {
 
 far_cases! {
     computing: moved(COMPUTING, 1);
-    /// What threads say to each other by locks, pipes, counters and sockets of the node's own.
+    /// Threads that communicate through locks and node-local pipes, eventfds and sockets.
     threads: moved(THREADS, 2);
-    /// Waiting for a time and for a signal.
+    /// Timed sleeps and timer signals.
     waiting: moved(WAITING, 1);
     files: moved(FILES, 1);
-    /// A parent that is on another node than its children hears how they end, and what they have used.
+    /// A parent receives the exit status and resource usage of children on another node.
     children: moved(CHILDREN, 0);
-    /// Memory that three threads write, map, move, protect, empty and unmap all the time, also while it goes ahead.
+    /// Three threads constantly write, map, remap, protect, discard and unmap memory, also during pre-copy.
     memory: Case::home(&format!(
         "{GO}$AF $BIN/rewriting {} > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
-    /// It makes processes all the time, and has pipes in common with them: moving it waits for the right moment.
+    /// The guest constantly forks children that share its pipes, so the move must wait for a suitable moment.
     busy: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));
-    /// Processes that have a pipe and a file's offset in common.
+    /// Processes that share a pipe and a file offset.
     pipeline: Case::home(&format!(
         "{GO}$AF sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
     .setup(&format!("cat > count.py <<'END'\n{COUNT}\nEND\ncat > check.py <<'END'\n{CHECK}\nEND\n"))
     .tools(&["python3"]);
-    /// The same, begun at home. All three are moved.
+    /// A pipeline that starts at home. All three of its processes are moved.
     begun_at_home: Case::home(&format!(
         "{GO}sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; {COUNT_MOVED}; go $p 1 --job; wait $p; echo $?; cat out log"
     ))

@@ -1,11 +1,12 @@
-//! What goes wrong while a process is moved: until the target has it, it goes on where it was. It is never in two places, and never in none.
+//! Faults during a move. Until the target has the whole process, it continues at the source; it always exists
+//! in exactly one place.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Ended, Mode, Place, Random, rounds};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Counts, and shows in the end that its memory is what it was.
+/// A program that prints a counter and finally verifies its memory.
 const PROGRAM: &str = "
 import hashlib, os, time
 page = os.urandom(4096)
@@ -19,7 +20,7 @@ print('same' if memory == page * 10000 else 'other', flush=True)
 os._exit(7)
 ";
 
-/// How long a move takes, at most, on a machine that has much else to do.
+/// Upper bound on the duration of a move on a busy machine.
 const MOVE_MS: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +71,7 @@ fn check(name: &str, fault: Fault) {
     }
 }
 
-/// A process on the second node is to go to the first one.
+/// Moves a process from the second node to the first, injecting `fault` after `moment`.
 fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -108,7 +109,7 @@ fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
         outcome.ended,
         outcome.message()
     );
-    // Each number comes once, whatever happens.
+    // Each number must appear exactly once, whatever the fault.
     let numbers: Vec<usize> = output.lines().map_while(|line| line.parse().ok()).collect();
     assert!(numbers.iter().copied().eq(0..numbers.len()), "{what}\n{output}");
     let has_moved = moved.ended == Ended::Exit(0);
@@ -118,7 +119,7 @@ fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
         Fault::CableCut | Fault::MemoryRefused => false,
     };
     if is_lost {
-        // It may have been at its end.
+        // The job may have finished before the fault.
         assert!(
             [Ended::Exit(125), Ended::Exit(7)].contains(&outcome.ended),
             "{what}"

@@ -1,4 +1,4 @@
-//! Sockets when things go wrong: peers that reset, tables that are full, guests that leak, halves that die.
+//! Socket failure modes: peer resets, full descriptor tables, leaks, and killed guests or deputies.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,15 +14,15 @@ fn python(script: &str) -> Case {
         .seconds(120)
 }
 
-/// A peer at home, native in both runs, and a guest: `peer.py` serves, `guest.py` is given its port.
+/// Builds a case in which `guest.py` connects to `peer.py`, which runs natively at home in both runs.
 fn against_peer(peer: &str, guest: &str) -> Case {
     Case::home("python3 peer.py & while ! [ -s port ]; do sleep 0.01; done; $AF python3 guest.py $(cat port); s=$?; wait; echo $s; rm port")
         .setup(&format!("cat > peer.py <<'END'\nimport os, socket, struct, time\nl = socket.create_server((\"127.0.0.1\", 0))\nopen(\"p\", \"w\").write(str(l.getsockname()[1])); os.rename(\"p\", \"port\"); c, _ = l.accept()\n{peer}\nEND\ncat > guest.py <<'END'\nimport os, select, signal, socket, sys, time\nc = socket.create_connection((\"127.0.0.1\", int(sys.argv[1])))\n{guest}\nEND\n"))
         .tools(&["python3"])
 }
 
-/// A peer that resets a connection that is used a lot, while a thread of the guest waits in `call`, and has done a part of it. Another one wants more of
-/// the connection meanwhile than to read and write.
+/// Builds a case in which the peer resets a busy connection while a guest thread is partway through `call`.
+/// Meanwhile another thread issues an ioctl on the socket.
 fn in_the_middle(call: &str) -> Case {
     against_peer(
         &format!("{ECHOES}; l.accept(); {RESET}"),
@@ -30,7 +30,7 @@ fn in_the_middle(call: &str) -> Case {
     )
 }
 
-/// So many that the connection is one that is used a lot.
+/// Echoes enough messages for the connection to count as heavily used.
 const ECHOES: &str = "while (b := c.recv(1)) != b\"!\": c.send(b)\nc.send(b\"x\" * 50)";
 const CALLS: &str = "import fcntl, termios, threading\nfor _ in range(500): c.send(b\"x\"); c.recv(1)\n";
 
@@ -45,7 +45,7 @@ fcntl.ioctl(c, termios.TIOCOUTQ, bytes(4))
 other = socket.create_connection(c.getpeername()); caller.join()
 "#;
 
-/// The last `send` is a bare one: python's own would wait on after the signal.
+/// The last `send` calls libc directly, because Python's would retry after the signal.
 const FULL_CONNECTION: &str = r#"
 import ctypes
 signal.signal(signal.SIGALRM, lambda *_: None)
@@ -93,7 +93,8 @@ writer.join(); print(sent, got)
 const RESET: &str = "c.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack(\"ii\", 1, 0)); c.close()";
 
 user_cases! {
-    /// The table is full at the same count as natively: nothing of what serves a guest is counted as its own.
+    /// The descriptor table fills at the same count as natively: afield's own descriptors are not charged to
+    /// the guest.
     full_table: Case::home("$AF true; for n in 8 20 64; do ulimit -Sn $n; $AF python3 script.py; done; exec 9</dev/null; $AF python3 script.py").setup(&format!("cat > script.py <<'END'\n{FULL}\nEND\n")).tools(&["python3"]);
     many_sockets: python("import resource, socket\nresource.setrlimit(resource.RLIMIT_NOFILE, (3000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))\nl = socket.create_server((\"127.0.0.1\", 0), backlog=1000); pairs = []\nfor i in range(550):\n    c = socket.create_connection(l.getsockname()); s, _ = l.accept(); pairs.append((c, s))\nfor i, (c, s) in enumerate(pairs): c.send(b\"%d\" % i)\nprint(sum(s.recv(10) == b\"%d\" % i for i, (c, s) in enumerate(pairs)))\nimport selectors\nwith selectors.DefaultSelector() as e:\n    for c, s in pairs: e.register(s, 1)\n    print(len(e.select(0)))\n    for c, s in pairs[::3]: c.send(b\"x\")\n    print(len(e.select(5)) > 0)\nfor c, s in pairs: c.close()\nprint(sum(len(s.recv(10)) for c, s in pairs))");
 }
@@ -102,21 +103,22 @@ cases! {
     reset_while_reading: against_peer(&format!("c.sendall(b\"x\" * 10000); time.sleep(0.05); {RESET}"), "p = select.poll(); p.register(c, select.POLLRDHUP)\nprint([e for _, e in p.poll(10000)]); n = 0\ntry:\n    while b := c.recv(3000): n += len(b)\nexcept OSError as error: print(n, error)\nprint(c.recv(10))\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
     reset_while_waiting: against_peer(&format!("time.sleep(0.2); {RESET}"), "try: print(c.recv(10))\nexcept OSError as error: print(error)\nprint(c.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))");
     reset_while_writing: against_peer(&format!("n = 0\nwhile n < 1000000: n += len(c.recv(65536))\n{RESET}"), "try:\n    while True: c.sendall(b\"x\" * 50000)\nexcept OSError as error: print(error)\ntry: c.sendall(b\"x\")\nexcept OSError as error: print(error)\nprint(c.recv(10))");
-    /// The kernel hands a long `write` to the file door in pieces: the error may come between two of them.
+    /// The kernel splits a long `write` into several FUSE requests, and the error may occur between two of
+    /// them.
     reset_while_writing_much: against_peer(&format!("for i in range(20):\n    n = 0\n    while n < i * 200000 + 1: n += len(c.recv(65536))\n    {RESET}\n    if i < 19: c, _ = l.accept()"), "data = bytes(32 << 20); place = c.getpeername()\nfor i in range(20):\n    if i: c = socket.create_connection(place)\n    for _ in range(3):\n        try: print(0 < os.write(c.fileno(), data) < len(data))\n        except OSError as error: print(error)");
-    /// In the middle of a long call: that tells how much was done, and the next one why it was not all.
+    /// A reset during a long call gives a partial count, and the next call returns the error.
     reset_in_the_middle_of_sending: in_the_middle("data = bytes(32 << 20)\ndef call(): return c.send(data)\ndef waits(): return not select.select([], [c], [], 0)[1]");
-    /// There is a signal only when nothing was written.
+    /// `SIGPIPE` is raised only if nothing was written.
     closed_in_the_middle_of_writing: against_peer(&format!("{ECHOES}; l.accept(); c.shutdown(2); c.close()"), &format!("{CALLS}c.send(b\"!\"); data = bytes(32 << 20); signal.signal(signal.SIGPIPE, signal.SIG_DFL)\ndef call():\n    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])\n    try: return os.write(c.fileno(), data)\n    finally: print(signal.sigpending())\ndef waits(): return not select.select([], [c], [], 0)[1]\n{IN_THE_MIDDLE}"));
     reset_in_the_middle_of_receiving: in_the_middle("select.select([c], [], [])\ndef call(): return c.recv_into(bytearray(1000), 0, socket.MSG_WAITALL)\ndef waits(): return not select.select([c], [], [], 0)[0]");
-    /// Nobody reads what has been written, and there is no room for more. What is not writing does not wait for that.
+    /// While the send buffer is full, calls other than writes do not block.
     full_connection: against_peer(&format!("{ECHOES}; other, _ = l.accept(); n = 0\nwhile b := c.recv(1 << 20): n += len(b)\nother.send(b\"%d\" % n)"), &format!("{CALLS}{FULL_CONNECTION}"));
-    /// The peer reads only when it can write, and the guest asks home all the time for something else.
+    /// The peer reads only when it can write, while the guest keeps sending unrelated requests to home.
     full_both_ways: against_peer("while b := c.recv(1 << 16): c.sendall(b)", FULL_BOTH_WAYS);
     reset_under_a_shell: Case::home_bash("python3 peer.py & while ! [ -s port ]; do sleep 0.01; done; $AF bash -c 'exec 3<>/dev/tcp/127.0.0.1/$1; (trap - PIPE; yes >&3); echo $?' _ $(cat port) 2>&1 | sed 's/.*: //'; wait; rm port").setup("cat > peer.py <<'END'\nimport os, socket, struct\nl = socket.create_server((\"127.0.0.1\", 0))\nopen(\"p\", \"w\").write(str(l.getsockname()[1])); os.rename(\"p\", \"port\"); c, _ = l.accept(); n = 0\nwhile n < 500000: n += len(c.recv(65536))\nc.shutdown(socket.SHUT_RDWR); c.close()\nEND\n").tools(&["python3"]);
-    /// The peer is slow: what does not fit waits, and nothing is lost.
+    /// A slow peer causes backpressure, and no data is lost.
     slow_peer: against_peer("import hashlib; h = hashlib.md5()\nwhile b := c.recv(20000): h.update(b); time.sleep(0.002)\nc.send(h.hexdigest().encode())", "import hashlib; data = os.urandom(1) * 0 + b\"0123456789abcdef\" * 300000; c.sendall(data); c.shutdown(1); print(c.recv(100).decode() == hashlib.md5(data).hexdigest())");
-    /// One after the other, more than a process can have: nothing is used up.
+    /// More sequential connections than the descriptor limit, to detect leaks.
     connections_in_turn: python("import os, resource, socket, threading\nN = 110 * int(os.environ[\"SCALE\"]); resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))\nl = socket.create_server((\"127.0.0.1\", 0), backlog=100)\ndef serve():\n    for _ in range(N):\n        c, _ = l.accept(); c.sendall(c.recv(10)); c.close()\nt = threading.Thread(target=serve); t.start(); good = 0\nfor i in range(N):\n    with socket.create_connection(l.getsockname()) as c: c.send(b\"%d\" % i); good += c.recv(10) == b\"%d\" % i\nt.join(); print(good)");
     peer_killed: against_peer("os.kill(os.getpid(), 9)", "print(c.recv(10)); c.send(b\"x\"); time.sleep(0.05)\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
     guest_killed: against_peer("print(c.recv(100), c.recv(100)); s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)", "c.send(b\"last words\"); time.sleep(0.1); os.kill(os.getpid(), signal.SIGKILL)");
@@ -180,7 +182,8 @@ fn leak(mode: Mode) {
         let mut job = arena.start(&arena.afield_script(&script));
         job.until_output("ready");
         let pid = job.pid();
-        // The deputy moves its descriptors to the guest's numbers once, and a listing misses those that move meanwhile.
+        // The deputy renumbers its descriptors once to match the guest's, and a concurrent listing may miss
+        // some.
         let until = Instant::now() + BOUND;
         while let count = sockets_of(&Process::read(pid).expect("a deputy"))
             && count < COUNT
@@ -208,7 +211,7 @@ fn leak(mode: Mode) {
         );
     }
     arena.run(&arena.afield_script("exit 5")).expect_exit(5);
-    // The agent hears of the last job's end after the job has ended.
+    // The agent learns of the last job's exit asynchronously.
     let until = Instant::now() + BOUND;
     loop {
         let after = sockets_of_agent(&arena);
@@ -223,7 +226,7 @@ fn leak(mode: Mode) {
 
 const LISTENER: &str = "exec python3 -c 'import socket, time\nl = socket.create_server((\"127.0.0.1\", PORT))\nprint(\"ready\", l.getsockname()[1], flush=True)\nc, _ = l.accept(); c.send(b\"x\"); c.recv(1); time.sleep(1000)'";
 
-/// The port that a job has told.
+/// Returns the port that a job has printed.
 fn port_of(job: &Running) -> u16 {
     let output = String::from_utf8_lossy(&job.output_so_far()).into_owned();
     output
@@ -256,7 +259,7 @@ fn listeners(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A peer at home sees its connection end when the node is gone, as when a process dies.
+/// When the sandbox dies, a peer at home sees EOF, as it would when a process dies.
 fn connections(mode: Mode) {
     if !need("connections", "python3") {
         return;
@@ -282,7 +285,7 @@ fn connections(mode: Mode) {
     let outcome = peer.wait();
     outcome.expect_exit(0);
     assert!(outcome.output().contains("b''"), "{}", outcome.output());
-    // Guests die with their world's init, and their deputies as they do.
+    // Guests are killed with the sandbox's init, and their deputies die of the same signal.
     job.wait().expect_signal(9);
     arena.expect_clean();
 }

@@ -1,4 +1,4 @@
-//! What users see of nodes: `afield nodes`, `afield node drain`, `afield queue` and `afield top`.
+//! The node commands: `afield nodes`, `afield node drain`, `afield queue` and `afield top`.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -9,7 +9,7 @@ use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Place, Running};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-/// An arena with a node across the cable.
+/// Creates an arena with a running TCP node.
 fn arena() -> Option<Arena> {
     let mode = Mode {
         place: Place::Tcp,
@@ -32,7 +32,7 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
     serde_json::from_slice(&outcome.stdout).expect("JSON")
 }
 
-/// A job on the node that ends when somebody writes to its FIFO `go`.
+/// Starts a job on the node that exits when a line is written to the FIFO `go`.
 fn start_waiting(arena: &Arena) -> (Running, File) {
     afield_e2e_setup(arena);
     let mut job = arena.start(&arena.afield_script("echo there; read line < go; exit 7"));
@@ -93,7 +93,7 @@ fn nodes_are_listed_whether_they_answer_or_not() {
 fn a_drained_node_ends_after_its_guests() {
     let Some(mut arena) = arena() else { return };
     let (job, mut go) = start_waiting(&arena);
-    // What is stopped cannot be moved.
+    // Stop the job, so that draining cannot move it.
     let signal = |signal| rustix::process::kill_process(Pid::from_raw(job.pid()).unwrap(), signal).unwrap();
     signal(Signal::STOP);
     let began = Instant::now();
@@ -118,7 +118,7 @@ fn a_drained_node_ends_after_its_guests() {
     );
     assert!(draining.is_alive());
 
-    // A job that waits for it waits on, until somebody changes that.
+    // A job queued for the draining node waits until it is removed.
     let mut waiting = arena.afield(&["run", "--queue", "--on", "node", "echo", "run"]);
     waiting.timeout = Duration::from_secs(60);
     let waiting = arena.start(&waiting);
@@ -151,7 +151,7 @@ fn a_drained_node_ends_after_its_guests() {
     arena.expect_clean();
 }
 
-/// A node with one CPU, and two jobs: the second one waits until the first has ended.
+/// On a node with one CPU, a second queued job waits until the first has exited.
 #[test]
 fn a_queued_job_begins_when_there_is_room() {
     let Some(mut arena) = arena() else { return };
@@ -186,7 +186,7 @@ fn a_queued_job_begins_when_there_is_room() {
         "{}",
         second.message()
     );
-    // Of a job that is spread, the command itself runs here.
+    // With `--spread`, the top-level command runs at home.
     let spread = queue(&["--spread", "--verbose"], "exit 5").wait();
     spread.expect_exit(5);
     assert!(
@@ -202,7 +202,7 @@ fn guests_of_a_drained_node_go_on_elsewhere() {
     let Some(mut arena) = arena() else { return };
     arena.start_more_nodes(1);
     let (job, mut go) = start_waiting(&arena);
-    // Only a node that answers soon is moved to.
+    // Evacuation considers only nodes that respond promptly, so connect first.
     let began = Instant::now();
     while json(&arena, &["nodes", "--json"])[1]["reachable"] != true {
         assert!(began.elapsed() < Duration::from_secs(20), "node2 is not reached");
@@ -230,7 +230,7 @@ fn guests_of_the_only_node_come_home_when_it_is_drained() {
     arena.expect_clean();
 }
 
-/// Batch systems and service managers signal all processes that they know.
+/// Batch systems and service managers signal every process of the node, not just the daemon.
 #[test]
 fn guests_come_home_when_all_of_their_node_is_to_end() {
     let Some(mut arena) = arena() else { return };

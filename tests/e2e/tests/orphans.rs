@@ -1,4 +1,4 @@
-//! What nobody at home is responsible for any more ends.
+//! Guests and sessions are killed when their home's agent is gone.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -29,8 +29,8 @@ fn session_of(arena: &Arena, job: i32) -> Process {
     }
 }
 
-/// The agent is killed while the session's process is stopped, so that it does not notice. The next agent's first job finds a node on
-/// which nothing of the old one is left.
+/// The agent is killed while its session process is stopped and cannot notice. The next agent's first job
+/// must remove the old session.
 fn reincarnation(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -40,7 +40,7 @@ fn reincarnation(mode: Mode) {
         let session = session_of(&arena, job.pid());
         kill_process(Pid::from_raw(session.pid).unwrap(), Signal::STOP).unwrap();
         arena.agent().expect("an agent").kill();
-        // What is left behind is what this is about.
+        // Leftovers are expected here, so check only the status.
         assert_eq!(job.wait().ended, Ended::Exit(125));
         arena.run(&arena.afield_script("exit 7")).expect_exit(7);
         let left = arena.watch().all();
@@ -50,13 +50,13 @@ fn reincarnation(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Another home beside the arena's, with a key of its own.
+/// A second home, with its own key.
 struct Neighbour<'a> {
     arena: &'a Arena,
 }
 
 impl<'a> Neighbour<'a> {
-    /// One that the node admits as well.
+    /// Creates a second home that the node also admits.
     fn new(arena: &'a Arena) -> Self {
         for folder in ["neighbour", "neighbour/run"] {
             arena.make_folder(&arena.work().join(folder));
@@ -74,7 +74,7 @@ impl<'a> Neighbour<'a> {
         neighbour
     }
 
-    /// The job, in this home.
+    /// Changes a job's environment to that of this home.
     fn own(&self, mut job: Job) -> Job {
         let folder = self.arena.work().join("neighbour");
         job.environment = vec![
@@ -85,7 +85,8 @@ impl<'a> Neighbour<'a> {
     }
 }
 
-/// However its agent is told to end, a home's guests end with it, long before the grace time does, and only this home's.
+/// Stopping an agent, by command or signal, ends its guests long before the grace period and spares other
+/// homes' guests.
 fn farewell(mode: Mode) {
     const BOUND: Duration = Duration::from_secs(20);
     let mut arena = Arena::new(mode);
@@ -93,7 +94,7 @@ fn farewell(mode: Mode) {
     arena.start_node();
     let neighbour = Neighbour::new(&arena);
     arena.prepare("mkfifo go");
-    // It starts nothing, so that all that is new is this home's.
+    // The neighbour's job never forks, so every new process belongs to the first home.
     let script = "echo ready; read line < go; echo $line; exit 6";
     let mut other = arena.start(&neighbour.own(arena.afield_script(script)));
     other.until_output("ready");
@@ -111,7 +112,7 @@ fn farewell(mode: Mode) {
             let stop = arena.afield(&["agent", "stop", "--force"]);
             arena.run(&stop).expect_exit(0);
         }
-        // All that has come since the neighbour's job began: agent, deputies, session, world, guests.
+        // Everything started since the neighbour's job: agent, deputies, session, sandbox and guests.
         let is_new = |process: &Process| !others.contains(&process.pid);
         let left = arena.watch().until_none(BOUND, is_new);
         assert!(left.is_empty(), "by signal: {by_signal}: {left:?}");
@@ -124,7 +125,7 @@ fn farewell(mode: Mode) {
         );
         assert!(other.is_alive());
     }
-    // Open for both, so that nobody has to be waited for.
+    // Open the FIFO read-write, so that the open does not block.
     let mut go = std::fs::File::options()
         .read(true)
         .write(true)

@@ -1,14 +1,15 @@
-//! The cable between home and node is pulled: for 1, 20 and 90 seconds under a build, a pipeline and an editor, which go on as if nothing had been; and before a job begins.
+//! Network outages between home and the node. A build, a pipeline and an editor survive outages of 1, 20 and
+//! 90 seconds, and a job starts during one.
 
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
 use afield_e2e::{Arena, Ended, Job, Mode, Place, need};
 
-/// Builds again and again until it is enough.
+/// Rebuilds in a loop until the file `enough` exists.
 const BUILD: &str = "while [ ! -e enough ]; do make -B -s -j2 -C p || exit 9; done; p/program; exit 3";
 
-/// Both ends of the pipeline are at home, and what is afield changes each line.
+/// A pipeline with both ends at home and a guest in the middle that modifies each line.
 const PIPELINE: &str = r#"{ i=0; while [ ! -e enough ]; do i=$((i + 1)); echo $i; sleep 0.01; done; echo $i > count; } | "$@" sed -u 's/$/ passed/' |
     awk '$0 != NR " passed" { print "wrong:", $0 } END { print NR }' > result; cmp count result"#;
 
@@ -44,7 +45,7 @@ fn tcp_user() {
     for seconds in [1, 20, 90] {
         editor.keys(&format!("obefore {seconds}\x1b"));
         arena.set_cable(false);
-        // Somebody goes on typing.
+        // The user keeps typing during the outage.
         editor.keys(&format!("oduring {seconds}\x1b"));
         std::thread::sleep(Duration::from_secs(seconds));
         arena.set_cable(true);
@@ -63,7 +64,8 @@ fn tcp_user() {
     arena.expect_clean();
 }
 
-/// Who begins a job on a node that is not heard is told so, and it begins when the node is there again. If nobody else waits for the node, there is no waiting at all.
+/// A job started during an outage shows a notice and runs once the node returns. If no other job is waiting
+/// for the node, it fails instead of waiting.
 #[test]
 fn a_job_begins_without_contact() {
     let mut arena = Arena::new(Mode {
@@ -98,7 +100,7 @@ fn a_job_begins_without_contact() {
     arena.expect_clean();
 }
 
-/// Until home has noticed that it does not hear the node.
+/// Waits until home reports that it has lost contact with the node.
 fn until_lost(arena: &Arena) {
     let until = Instant::now() + Duration::from_secs(30);
     loop {

@@ -1,11 +1,11 @@
-//! Home and node in network namespaces between which nothing gets through any more, and nobody is told.
+//! Silent network partitions between home and the node.
 
 use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Job, Mode, Process, Running, need};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// On a node beyond the cable, as root and as an ordinary user.
+/// Generates tests on a TCP node, as root and as an unprivileged user.
 macro_rules! over_the_cable {
     ($($function:ident in $name:ident;)*) => { $(
         mod $name {
@@ -37,15 +37,15 @@ fn when_wanted(user: bool, run: fn(Mode)) {
     }
 }
 
-/// Until what was lost is noticed, on either side; or until it is found again.
+/// Timeout for either side to detect a partition or its end.
 const NOTICED_MAX: Duration = Duration::from_secs(20);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One guest computes, another one counts in a file of home's.
+/// One guest spins while another appends a counter to a file at home.
 const COUNT: &str = "(while :; do :; done) & busy=$!; trap 'kill $busy; exit 5' TERM; i=0; \
      while :; do i=$((i+1)); echo $i >> counted; done";
 
-/// Guests neither compute nor change anything, and afterwards go on where they were.
+/// Guests are frozen during a partition and resume exactly where they were.
 fn heals(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("60");
@@ -110,7 +110,7 @@ fn heals(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Holds a lock of either kind, and writes the same records to two files, to one after the other.
+/// A program that holds a `flock` and a record lock, and appends the same records to two files alternately.
 const HOLD: &str = r#"
 import fcntl, os
 flocked = open("flocked", "w"); fcntl.flock(flocked, fcntl.LOCK_EX)
@@ -121,7 +121,7 @@ while True:
     for file in (first, second): os.write(file, b"x" * 4096)
 "#;
 
-/// Says how long the files are when it has the lock.
+/// A program that waits for a lock and then prints the sizes of both files.
 const WAIT: &str = r#"
 import fcntl, os, sys
 lock = open(sys.argv[1], "r+"); print("waits", flush=True)
@@ -131,7 +131,7 @@ print("got", *(os.stat(name).st_size for name in ("first", "second")), flush=Tru
 
 const RECORD_BYTES: u64 = 4096;
 
-/// Somebody at home who waits for a lock.
+/// Starts a process at home that waits for a lock.
 fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
     let mut job = Job::new(Duration::from_secs(60));
     job.arguments = ["python3", "-c", WAIT]
@@ -144,7 +144,8 @@ fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
     running
 }
 
-/// Home and node both say that the session is dead, on their own. Who gets an orphan's lock sees all that was written under it.
+/// Home and the node independently declare the session dead. The next holder of the orphan's lock sees
+/// everything written under it.
 fn lasts(mode: Mode) {
     let mut arena = Arena::new(mode);
     let grace = 2 * SECOND;

@@ -1,5 +1,5 @@
-//! No surprise: what cannot be done afield fails as on a kernel without it, programs that try it go on or say why not, and
-//! `afield run -v` names each call once. (Without `--stay` some of them bring the program home.)
+//! Unsupported system calls fail as on a kernel that lacks them, programs fall back or report the error, and
+//! `afield run -v` names each call once. (Without `--stay`, some of these calls move the program home.)
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ fn refused(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A tool, what is to be run, its exit status, what it says, and which call is named.
+/// For each tool: its name, command, exit status, expected message, and the system call that afield reports.
 const TOOLS: [(&str, &str, i32, &str, &str); 8] = [
     (
         "strace",
@@ -91,7 +91,7 @@ const TOOLS: [(&str, &str, i32, &str, &str); 8] = [
         "During startup program exited with code 127",
         "ptrace",
     ),
-    // They go on without.
+    // These tools keep working.
     (
         "node",
         "UV_USE_IO_URING=1 node -e 'require(\"fs\").readFile(\"/etc/hostname\", error => process.exit(error ? 1 : 7))'",
@@ -108,7 +108,8 @@ const TOOLS: [(&str, &str, i32, &str, &str); 8] = [
     ),
 ];
 
-/// What the tools themselves say. A notice comes when it comes, even between two writes that make one line.
+/// Removes afield's notices from a tool's output. They are asynchronous and can appear in the middle of a
+/// line.
 fn without_notices(message: &str) -> String {
     let mut rest = message;
     let mut plain = String::new();
@@ -138,7 +139,7 @@ fn tools(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Namespaces, chosen pids and control groups cannot be had.
+/// `clone3` refuses new namespaces, chosen pids and target cgroups.
 fn odd(mode: Mode) {
     if !need("odd", "python3") {
         return;

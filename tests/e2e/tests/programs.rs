@@ -1,4 +1,4 @@
-//! One small program of `programs/` per family of system calls.
+//! One small program from `programs/` per family of system calls.
 
 use afield_e2e::{Case, cases, every_place, long_cases, mask, user_cases};
 
@@ -16,31 +16,32 @@ user_cases! {
     ownership: Case::program("ownership");
     file_sizes: Case::program("file_sizes");
     roots: Case::program("roots");
-    /// A user who may have no more processes goes on with those that there are. Root has no such limit, and waits for its child.
+    /// At `RLIMIT_NPROC`, `fork` fails but `execve` still works. Root is exempt, so the script waits for its
+    /// child.
     last_process: Case::home_bash("$AF bash -c 'ulimit -u 1; echo one; exec perl -e \"defined fork or print qq{\\$!\\n}; wait; exec qw{/bin/echo two}\"' > out 2>&1; echo $?; cat out").tools(&["perl"]);
 }
 
 cases! {
     attaching: Case::program("attaching");
-    /// What each call says of each kind of descriptor, path and process.
+    /// The result of each call on each kind of descriptor, path and process.
     edges_of_descriptors: Case::program("edges").arguments(&["descriptors"]);
     edges_of_paths: Case::program("edges").arguments(&["paths"]);
     edges_of_processes: Case::program("edges").arguments(&["processes"]);
-    /// Names that the world has something of its own at stay what they are for the jobs after.
+    /// Trying to create the sandbox's node-local mount points leaves them intact for later jobs.
     names_with_mounts: Case::home_bash("$AF mkdir /dev/null /dev /proc; $AF mknod /dev/zero p; $AF sh -c 'echo x > /dev/null; cat /dev/null; head -c 3 /dev/zero | wc -c'");
-    /// As `ip netns identify` and Go's netns have them.
+    /// Uses `/proc/self/ns` as `ip netns identify` and Go's netns package do.
     namespaces: Case::guest("for n in net pid user; do [ \"$(readlink /proc/self/ns/$n)\" = \"$n:[$(stat -L -c %i /proc/self/ns/$n)]\" ] && exec 3< /proc/self/ns/$n && echo opened; done; stat -L /proc/self/ns/none; ls /proc/self/ns | wc -l");
     children_static: Case::static_program("children");
     descent: Case::program("descent");
     descriptors_of_processes: Case::program("descriptors_of_processes");
-    /// Of a home process, and by one of a guest.
+    /// A guest uses a pidfd of a home process; the next case is the reverse.
     descriptor_of_a_home_process: Case::home_bash("sleep 100 & p=$!; $AF $BIN/descriptors_of_processes $p; wait $p; echo $?").with_program("descriptors_of_processes");
     descriptor_of_a_guest: Case::home_bash("$AF sleep 100 & p=$!; until [ \"$(cat /proc/$p/comm)\" = sleep ]; do sleep 0.01; done; $BIN/descriptors_of_processes $p; wait $p; echo $?").with_program("descriptors_of_processes");
     devices: Case::program("devices");
     devices_with_pipe: Case::program("devices").stdin("");
     direct: Case::program("direct");
     directories: Case::program("directories");
-    /// Who hears from a guest that a child has ended finds that it is gone.
+    /// Once a guest reports that a child has exited, that child is also gone at home.
     ends_as_seen_at_home: Case::home_bash("$AF sh -c 'for i in $(seq 30); do (exit 1) & wait $!; echo $!; done' | while read p; do test -d /proc/$p && echo there; done; echo ${PIPESTATUS[*]}");
     execute: Case::program("execute");
     execute_static: Case::static_program("execute");
@@ -52,7 +53,7 @@ cases! {
     new_locks: Case::program("new_locks");
     mapping: Case::program("mapping");
     private: Case::program("private");
-    /// From a home process to a guest, and the other way round.
+    /// Signals from a home process to a guest; the next case is the reverse.
     senders_at_home: Case::home_bash("$AF $BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     senders_afield: Case::home_bash("$BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $AF $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     queues: Case::program("queues");
@@ -65,35 +66,35 @@ cases! {
     threads_static: Case::static_program("threads");
     timers: Case::program("timers");
     watches: Case::program("watches");
-    /// A guest watches what home processes change, and a home process what a guest does.
+    /// A guest's inotify watch sees changes made at home; the next case is the reverse.
     watches_of_home: Case::home_bash("mkdir d; $AF inotifywait -q -m --format '%e %f' d > out 2> err & p=$!; until $AF true && grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; echo x > d/a; mv d/a d/b; chmod 600 d/b; rm d/b; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; echo $?; grep -v ISDIR out; cat err; rm out").tools(&["inotifywait"]);
     watches_of_guests: Case::home_bash("mkdir d; inotifywait -q -m -e create,modify,close_write,move,attrib,delete --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; $AF sh -c 'echo x > d/a; mv d/a d/b; chmod 600 d/b; rm d/b'; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; cat out").tools(&["inotifywait"]);
-    /// What a guest does not ask for is not opened, if somebody has just been at work with it.
+    /// Prefetching does not open recently modified files, which inotify would reveal.
     watches_of_guesses: Case::home_bash("mkfifo go; $AF sh -c 'echo > up; read x < go; test -d d; test -e d/none' & j=$!; until [ -e up ]; do sleep 0.01; done; mkdir d; inotifywait -q -m --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; echo x > d/a; echo > go; wait $j; mkdir d/z; rmdir d/z; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; grep -v ISDIR out; rm out").tools(&["inotifywait"]);
-    /// Files that home has opened for the program.
+    /// I/O on descriptors inherited from home.
     ticking: Case::home_bash("seq $((1500 * SCALE)) > in; $AF $BIN/ticking < in > out; cmp in out").with_program("ticking");
-    /// With `ulimit -c` a death by signal says that memory was dumped, and where it was.
+    /// With `ulimit -c`, a fatal signal sets the core flag and writes the dump in the usual place.
     core_flag: Case::home_bash("ulimit -c unlimited; $AF bash -c 'kill -ABRT $$'; echo $?; ls; readelf -h core* | grep -E 'Class|Type|Machine|program headers:'; readelf -nW core* | grep -oE 'NT_[A-Z_0-9]+|/[^ ]+$' | sort | uniq -c; rm -f core*; ulimit -c 0; $AF bash -c 'kill -ABRT $$'; echo $?; ls").tools(&["readelf"]).mask(mask::numbers);
-    /// Deputies leave nothing of their own.
+    /// Deputies leave no core dump files of their own.
     core_directory: Case::home_bash("ulimit -c unlimited; for i in 1 2 3; do $AF sh -c 'sh -c \"kill -QUIT \\$\\$\"; echo $?; kill -SEGV $$'; echo $?; done 2>/dev/null; rm -f core*; while ls $AFIELD_RUNTIME_DIR | grep -q dump; do :; done");
-    /// The dump is what home's kernel makes of the guest: a debugger finds the same in it.
+    /// Home's kernel dumps the guest's core, and a debugger finds the same state in it as natively.
     core_in_debugger: Case::home_bash("ulimit -c unlimited; $AF $BIN/crash; echo $?; gdb -q -nx -batch -ex bt -ex 'p (int)depth' $BIN/crash core* 2> /dev/null | grep -oE '^#.|in .*|^[$].*'; rm -f core*").with_program("crash").tools(&["gdb"]).mask(mask::numbers);
-    /// Who traces goes on at home, with those who are traced.
+    /// A tracer moves home together with its tracees.
     tracer: Case::guest("strace -f -o out -e trace=write,exit_group sh -c 'echo one; sh -c \"echo two; exit 3\"'; echo $?; sed -E 's/ +/ /' out; rm out").tools(&["strace"]).mask(mask::numbers);
     debugger_that_attaches: Case::guest("$BIN/deep & p=$!; until [ -s out ]; do sleep 0.01; done; gdb -q -nx -batch -ex 'p (int)depth' -ex 'set var *(int *)&depth = 0' -p $p 2> /dev/null | grep '^[$]'; wait $p; echo $?").with_program("deep").tools(&["gdb"]).mask(mask::numbers);
     debugger: Case::guest("gdb -q -nx -batch -ex 'break sink' -ex run -ex bt -ex 'p (int)depth' -ex delete -ex continue -ex bt $BIN/crash 2> /dev/null | grep -oE '^#.|in .*|^[$].*|^Program.*|^Breakpoint.*'").with_program("crash").tools(&["gdb"]).mask(mask::numbers);
     debugging_after_fork: Case::program("debugging").arguments(&["fork"]);
     debugging_after_vfork: Case::program("debugging").arguments(&["vfork"]);
-    /// Root may lock more memory than the limit says.
+    /// Root may lock more memory than `RLIMIT_MEMLOCK` allows.
     locked_memory: Case::guest("ulimit -l 64; python3 -c 'import ctypes; c = ctypes.CDLL(None); b = ctypes.create_string_buffer(1 << 20); print(c.mlock(b, 1 << 15), c.mlock(b, 1 << 20)); print(c.mlockall(1), c.munlockall())'; python3 -c 'import mmap; print(len(mmap.mmap(-1, 1 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x2000)))'").tools(&["python3"]);
     real_time: Case::guest("chrt -f 10 chrt -p 0 | head -1").tools(&["chrt"]).mask(mask::numbers);
-    /// Each comes home for that while another thread is making processes, when it cannot go at once.
+    /// A guest moves home for real-time scheduling while another thread is forking, which delays the move.
     real_time_between_forks: Case::guest("for i in 1 2 3; do python3 script.py; done").setup("cat > script.py <<'END'\nimport os, subprocess, threading\nbegun = threading.Event()\ndef make():\n    for _ in range(40): subprocess.run(['true']); begun.set()\nmaker = threading.Thread(target=make); maker.start(); begun.wait()\nos.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(5)); print(os.sched_getscheduler(0)); maker.join()\nEND").tools(&["python3"]);
     core_flag_of_child: Case::guest("ulimit -c unlimited; perl -e '$p = fork; if (!$p) { kill 6, $$ } waitpid $p, 0; print $? >> 7 & 1, $? & 127, \"\\n\"'; rm -f core*").tools(&["perl"]);
 }
 
 long_cases! {
-    /// Each as a child of a shell, so that none is the job's first process.
+    /// Runs the programs as children of a shell, so that none is the job's first process.
     below_a_shell: Case::guest("for p in files names locks children signals stops; do mkdir $p; (cd $p && $BIN/$p > ../$p.out 2>&1; echo $p $?); done; cat *.out | md5sum")
         .with_program("files").with_program("names").with_program("locks")
         .with_program("children").with_program("signals").with_program("stops").seconds(120);

@@ -1,4 +1,4 @@
-//! Larger work of real tools: version control, databases, builds.
+//! Larger workloads with real tools: version control, databases and builds.
 
 use afield_e2e::samples::PROJECT;
 use afield_e2e::{Case, cases, long_cases, user_cases};
@@ -6,7 +6,7 @@ use afield_e2e::{Case, cases, long_cases, user_cases};
 const GIT: &str = "export GIT_AUTHOR_DATE='2020-01-01T00:00:00Z' GIT_COMMITTER_DATE='2020-01-01T00:00:00Z' GIT_AUTHOR_NAME=a GIT_AUTHOR_EMAIL=a@b GIT_COMMITTER_NAME=a GIT_COMMITTER_EMAIL=a@b GIT_CONFIG_NOSYSTEM=1; ";
 
 fn git(script: &str) -> Case {
-    // Indices, packs and logs hold times, inode numbers and the order in which threads finished.
+    // Remove the repositories: indexes, packs and logs contain times, inode numbers and thread ordering.
     Case::guest(&format!("{GIT}{script}; rm -rf r c bare"))
         .tools(&["git"])
         .seconds(120)
@@ -23,7 +23,7 @@ cases! {
     git_clone: git("git init -q -b main r; cd r; for i in 1 2 3 4 5; do seq $i 500 > f$i; git add .; git commit -qm $i; done; cd ..; git clone -q r c; git -C c log --format=%H; git clone -q --bare r bare; cd c; echo z > z; git add z; git commit -qm z; git push -q ../bare main; git -C ../bare log -1 --format=%H; git fetch -q ../r; git archive HEAD | tar t; git grep -c 77 | head -n 3; git blame f1 | wc -l; git bisect start HEAD HEAD~4 >/dev/null; git bisect run sh -c '! [ -e f5 ]' | grep 'first bad'; cd ..");
     git_of_home: Case::home(&format!("{GIT}git init -q -b main r; cd r; echo 1 > a; git add a; $AF git commit -qm one; echo 2 >> a; git commit -qam two; $AF git log --format=%H; $AF git status --short; $AF git fsck; cd ..; rm -rf r")).tools(&["git"]).seconds(120);
     sqlite: Case::guest("sqlite3 d 'create table t(a integer primary key, b text); create index i on t(b);'; seq 1 2000 | sed \"s/.*/insert into t(b) values('row &');/\" | (echo 'begin;'; cat; echo 'commit;') | sqlite3 d; sqlite3 d 'select count(*), sum(a), max(b) from t; pragma integrity_check; delete from t where a % 3 = 0; vacuum; select count(*) from t'; sqlite3 d .dump | md5sum; sqlite3 w 'pragma journal_mode=wal; create table t(a); insert into t values(1); select * from t'; rm -f d w w-*").tools(&["sqlite3"]).seconds(120);
-    /// Both sides write one database at the same time; locks keep them apart.
+    /// Home and a guest write to one database concurrently, serialized by locks.
     sqlite_shared: Case::home("sqlite3 d 'create table t(w, n)'; w() { for i in $(seq 1 40); do echo \".timeout 30000\"; echo \"insert into t values('$1', $i);\"; done; }; w home > home.sql; w guest > guest.sql; sqlite3 d < home.sql & $AF sqlite3 d < guest.sql & wait; sqlite3 d 'select w, count(*), sum(n) from t group by w order by w; pragma integrity_check'; rm d").tools(&["sqlite3"]).seconds(180);
     sqlite_locked: Case::home("sqlite3 d 'create table t(a)'; mkfifo go went; (printf 'begin exclusive;\\ninsert into t values(1);\\n.shell echo > went; read x < go\\ncommit;\\n') | sqlite3 d & read x < went; $AF sqlite3 d 'insert into t values(2)' 2>&1; echo $?; echo > go; wait; $AF sqlite3 d 'insert into t values(3); select * from t'; rm d").tools(&["sqlite3"]);
     flock_between: Case::home("mkfifo go went; (flock 9; echo > went; read x < go) 9> l & read x < went; $AF flock -n l echo got it; echo $?; echo > go; wait; $AF flock -n l echo got it; $AF sh -c 'flock 9; echo > went; read x < go' 9> l & read x < went; flock -n l echo got it; echo $?; echo > go; wait; flock -n l echo got it").tools(&["flock"]);
@@ -38,7 +38,7 @@ long_cases! {
     debian_source: debian_source();
 }
 
-/// A package from Debian's archive, unpacked where `tests/install --long` puts it: configured, built, and tested by its own tests.
+/// Configures, builds and tests the Debian source package that `tests/install --long` unpacks.
 fn debian_source() -> Case {
     let source = std::env::var("AFIELD_E2E_SOURCE").unwrap_or_else(|_| "/var/cache/afield-e2e/source".into());
     Case::guest("cd build && { ./configure --static --prefix=/usr && make -j2 && make -s check; } > ../log 2>&1; echo $?; grep -c OK ../log; md5sum libz.a example minigzip; make -s distclean; cd ..; rm -f log; rm -r build")

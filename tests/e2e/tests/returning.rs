@@ -1,4 +1,5 @@
-//! A job that does little on a distant node but wait for home comes home by itself, and what it computes goes to the node again.
+//! A job on a distant node that mostly waits for round trips moves home automatically, and its CPU-bound
+//! children go to the node again.
 
 use std::time::{Duration, Instant};
 
@@ -14,13 +15,14 @@ far_modes! {
     again in what_is_run_again;
 }
 
-/// Long enough for any machine.
+/// Job timeout, generous enough for slow machines.
 const BOUND: Duration = Duration::from_secs(120);
 
-/// What afield takes for the system's setting by which only ancestors may trace a process.
+/// Makes afield assume `ptrace_scope=1`, under which only ancestors may trace a process.
 const ANCESTORS_TRACE: (&str, &str) = ("AFIELD_PTRACE_SCOPE", "1");
 
-/// Configures, waits for a child that computes until it is told to end, and ends with a status of its own.
+/// Runs a configure script, then a child that computes until the file `enough` exists, and exits with status
+/// 7.
 const SCRIPT: &str = r#"
 echo "$PPID" > parent
 trap 'echo told' USR1
@@ -40,7 +42,7 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
     serde_json::from_slice(&outcome.stdout).expect("JSON")
 }
 
-/// An arena with a node that is far away, however busy the machine is.
+/// Creates an arena with enough link delay that the node counts as distant even on a busy machine.
 fn far(mode: Mode) -> Option<Arena> {
     if !need("configure", "cc") {
         return None;
@@ -66,7 +68,7 @@ fn configure(mode: Mode) {
     come_home(mode, &[]);
 }
 
-/// As on systems with Yama: the job has its supervisor as its parent, and all else is the same.
+/// With Yama, the job's supervisor is its parent; everything else behaves the same.
 fn traced_by_ancestors(mode: Mode) {
     come_home(mode, &[ANCESTORS_TRACE]);
 }
@@ -85,7 +87,7 @@ fn come_home(mode: Mode, environment: &[(&str, &str)]) {
     let running = arena.start(&job);
     let pid = running.pid().to_string();
     let deadline = Instant::now() + BOUND;
-    // Its child is on the node again, and it is at home.
+    // Wait until the job is at home and its child is on the node.
     let is_awk = |process: &Value| {
         process["command"]
             .as_str()
@@ -127,7 +129,8 @@ fn come_home(mode: Mode, environment: &[(&str, &str)]) {
     arena.expect_clean();
 }
 
-/// Whoever has started such a job knows its parent: signals for that are the job's, and so is its end.
+/// With Yama, the caller knows only the supervisor's pid, so signals and the exit status must pass through
+/// the supervisor.
 fn signals(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     let start = |arena: &mut Arena, script: &str| {
@@ -145,7 +148,7 @@ fn signals(mode: Mode) {
         "trap 'echo told; exit 3' USR1; echo ready; while :; do :; done",
     );
     let pid = told.pid().to_string();
-    // `ps` shows the program's process, and `explain` knows it by its parent, too.
+    // `ps` shows the program's pid, and `explain` also accepts its supervisor's.
     let explained = json(&arena, &["explain", "--json", &pid]);
     let processes = json(&arena, &["ps", "--json"]);
     assert_eq!(processes[0]["pid"], explained["pid"], "{explained}");
@@ -183,7 +186,8 @@ fn stay(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Programs that remember files by device and inode do not take them for others, also if they have a helper.
+/// Programs that identify files by device and inode are not confused by moving home, even with a helper
+/// process.
 fn trees(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     let script = "set -e\nmkdir -p in/a/b in/c; for i in $(seq 8); do echo $i > in/a/$i; echo $i > in/a/b/$i; done\n\
@@ -192,7 +196,7 @@ fn trees(mode: Mode) {
     native.arguments = ["bash", "-c", script].map(Into::into).to_vec();
     let native = arena.run(&native);
     native.expect_exit(0);
-    // Each of them begins on the node.
+    // Each tool starts on the node.
     let mut job = Job::new(BOUND);
     job.environment
         .push(("AF".into(), arena.prefix().join(" ".as_ref())));
@@ -208,7 +212,8 @@ fn trees(mode: Mode) {
     arena.expect_clean();
 }
 
-/// What did little on the node but wait begins at home the next time, and what computes below it goes to the node.
+/// A job that mostly waited on the node starts at home the next time, and its CPU-bound children go to the
+/// node.
 fn again(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     arena

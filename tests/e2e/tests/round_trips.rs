@@ -1,5 +1,5 @@
-//! Programs that run again, with what nodes keep of home's files: they ask home about no file a second time, also when they have been
-//! idle for a while. Round trips are counted, not timed.
+//! With warm caches, programs do not request the same file twice, even after an idle period. Round trips are
+//! counted, not timed.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -23,35 +23,36 @@ far_modes! {
     printed in who_prints_and_reads_line_by_line_waits_for_nobody;
 }
 
-/// Files in the tree that `git` and `grep` look at.
+/// Number of files in the tree that `git` and `grep` scan.
 const FILES: u64 = 2000;
 
-/// (Older than its index, or `git` looks into files again and writes another index whenever it finds the time right.)
+/// Creates the test tree. Its files are backdated, or `git` would reread them and rewrite its index
+/// unpredictably.
 const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir d$i; for k in $(seq 100); do echo $i.$k > d$i/f$k; done; done; \
     find . -type f -exec touch -d '1 hour ago' {} +; git init -q; git add -A; git -c user.name=a -c user.email=a@b commit -qm x; git status > /dev/null; \
     printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
-/// A command is judged when so many of its runs have been within its limits, or beyond them although no other test has disturbed them.
+/// Number of runs within the limits that pass a command, or of undisturbed runs beyond them that fail it.
 const RUNS: u32 = 3;
 
-/// A command, and how often it may ask home when it runs for the third time: for what was not there or may have changed, contents
-/// apart; for changes; and to make children, the shell's own among them. Nobody waits for home to hear what has become of a child.
+/// Commands with their round-trip limits from the third run on: misses and revalidations (excluding reads),
+/// modifications, and forks (including the shell's). Waiting for a child must cost no round trip.
 ///
-/// Of `gcc` all that is synchronous by its nature, but for one. It asks whether it may write to the directory of its temporary file (that
-/// depends on what nobody tells the changes of); makes that, opens it to write, and removes it; removes and makes the other file; and has two
-/// children.
+/// All but one of `gcc`'s are inherently synchronous. It checks write access to the temporary directory
+/// (which can change without notification); creates, opens and removes a temporary file; removes and creates
+/// its output; and forks twice.
 const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ("python3 -c pass", 0, 0, 1),
     ("git -C tree status", 1, 4, 1),
     ("grep -r --exclude-dir=.git nosuch tree", 4, 0, 1),
     ("gcc -c a.c", 1, 5, 3),
-    // A child that ends while the next is made does not have that made again.
+    // A child that exits during the next fork must not cause that fork to be repeated.
     ("for i in $(seq 20); do echo $i | cat; done", 0, 0, 41),
-    // Each child sets its ids to what they are; after that names below `/root` would be asked for each time.
+    // Each child sets its IDs to their current values, which must not disable caching of names below `/root`.
     ("PATH=$HOME/none:$PATH make -sf a.mk", 2, 1, 4),
-    // Of a file, that it is made; of a directory, that it is made, and what it is to be. (Without these options root
-    // also sets the owner and the mode of each file.)
+    // One round trip creates each file; a directory needs more to set its attributes. (Without these options,
+    // root also sets each file's owner and mode.)
     (
         "tar xf some.tar --no-same-owner --no-same-permissions --one-top-level=new$n",
         16,
@@ -60,11 +61,11 @@ const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ),
 ];
 
-/// How often it may read: what it has written, and what the node's kernel has given up since, as it does whenever it likes (on virtual
-/// machines that are to use little memory, all the time: `kdamond`). A run with nothing kept reads more often by far.
+/// Maximum reads per warm run: data that the command wrote, and pages that the node's kernel has evicted
+/// (constantly on VMs with `kdamond`). A cold run reads far more.
 const READS_MAX: u64 = FILES / 4;
 
-/// Longer than home keeps a file open that nobody uses.
+/// Longer than home keeps an unused file open.
 const IDLE: Duration = Duration::from_secs(7);
 
 fn trips(arena: &Arena, pid: i32) -> Value {
@@ -79,7 +80,7 @@ fn of(explained: &Value, cause: &str) -> u64 {
         .expect("a count")
 }
 
-/// How often contents have been asked for: of files, directories and links, all of which are pages of the kernel's.
+/// Counts the round trips for file, directory and symlink contents, which all live in the page cache.
 fn reads(explained: &Value) -> u64 {
     let operations = &explained["all"]["causes"]["miss"]["operations"];
     ["read", "readdir", "readlink"]
@@ -88,13 +89,13 @@ fn reads(explained: &Value) -> u64 {
         .sum()
 }
 
-/// How often it has been asked again what a file is like.
+/// Counts the round trips that revalidate file attributes.
 fn stats(explained: &Value) -> u64 {
     let operations = &explained["all"]["causes"]["revalidation"]["operations"];
     operations["stat"]["trips"].as_u64().unwrap_or(0)
 }
 
-/// How often home has made a child, or has been asked what became of any.
+/// Counts the round trips for `fork` and `wait4`.
 fn children(explained: &Value) -> u64 {
     let operations = &explained["all"]["causes"]["home_call"]["operations"];
     ["fork", "wait4"]
@@ -130,7 +131,7 @@ fn warm(mode: Mode) {
         writeln!(go, "{number}.{turn} {command}").expect("the FIFO is open");
         job.until_output(&format!("done {number}.{turn}\n"));
     };
-    // What had been read when each began to run for the second time.
+    // The read count at the start of each command's second run.
     let mut read = Vec::new();
     for turn in 0..2 {
         for (number, (command, ..)) in COMMANDS.iter().enumerate() {
@@ -141,7 +142,7 @@ fn warm(mode: Mode) {
         }
     }
     std::thread::sleep(IDLE);
-    // Other tests make and remove their directories beside this one's. What that directory is like is asked for again then, and that is not what is counted.
+    // Other tests modify the shared temporary directory, which causes revalidations that must not count.
     let beside = || {
         let metadata = std::env::temp_dir().metadata().expect("it is there");
         (metadata.ctime(), metadata.ctime_nsec())
@@ -149,7 +150,7 @@ fn warm(mode: Mode) {
     let mut seen = None;
     let mut turn = 2;
     for (number, (command, asks_max, changes_max, children_max)) in COMMANDS.iter().enumerate() {
-        // Nor is what a disk that others keep busy has home ask for. So what counts is what most runs do.
+        // A disk kept busy by other tests causes extra round trips too, so the majority of runs decides.
         let (mut within, mut beyond) = (0, 0);
         loop {
             let begun = beside();
@@ -159,7 +160,7 @@ fn warm(mode: Mode) {
             turn += 1;
             let more = |cause| of(&after, cause) - of(&before, cause);
             let again = reads(&after) - reads(&before);
-            // Whoever looks at a file that has been read again is to hear when that was.
+            // Rereading a file updates its atime, which justifies one more revalidation.
             let looks = stats(&after) - stats(&before);
             let looks = looks.min(reads(&after) - read[number]);
             let asks = more("miss") + more("revalidation") - again - looks;
@@ -190,7 +191,7 @@ fn warm(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A server with an event loop, of one connection.
+/// An echo server with an event loop, for one connection.
 const SERVER: &str = r#"
 import select, socket
 l = socket.create_server(("127.0.0.1", 0)); print(l.getsockname()[1], flush=True)
@@ -205,7 +206,7 @@ while True:
     except BlockingIOError: pass
 "#;
 
-/// Its client at home, which makes some requests, waits for a word, and makes those that are counted.
+/// The echo client at home. It warms up, waits on a FIFO, then makes the counted requests.
 const CLIENT: &str = r#"
 import socket, sys
 s = socket.create_connection(("127.0.0.1", int(sys.argv[1]))); s.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -221,10 +222,11 @@ print("done", flush=True)
 go.readline()
 "#;
 
-/// Requests that are counted.
+/// Number of counted requests.
 const REQUESTS: u64 = 200;
 
-/// What comes from home is there before it is asked for, and what goes home needs no answer.
+/// A guest serves requests without round trips: incoming data is pushed to the node, and writes are
+/// asynchronous.
 fn served(mode: Mode) {
     if !need("served", "python3") {
         return;
@@ -261,17 +263,17 @@ fn served(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Directories in directories, and many in one, which nobody has looked into since they were made. Home prefetches
-/// nothing that has changed in the last two seconds, so this waits until the last change is older.
+/// Creates nested and flat directories that have not been read yet. Home prefetches nothing that changed in
+/// the last two seconds, so the script waits that long.
 const WALKED: &str = "mkdir tree; cd tree; for i in $(seq 12); do for k in $(seq 20); do mkdir -p deep$i/d$k; echo $k > deep$i/d$k/f; done; done; \
     mkdir flat; for i in $(seq 300); do mkdir flat/d$i; echo $i > flat/d$i/f; done; find . -exec touch -d '1 hour ago' {} +; echo > ../last; \
     while [ $(($(date +%s) - $(stat -c %Z ../last))) -le 2 ]; do sleep 0.1; done";
 
-/// How often something may be asked about them, and about what the programs need.
+/// Maximum round trips for walking the tree, including program startup.
 const WALKED_MAX: u64 = 160;
 
 fn walked(mode: Mode) {
-    // One after the other: home knows of one walk at a time.
+    // Run the walks sequentially: home tracks one at a time.
     let script = "find tree -name f > found; wc -l < found > count; tar cf some.tar tree; tar tf some.tar > found; wc -l < found >> count";
     waited(mode, WALKED, script, |explained| {
         let asked = ["miss", "revalidation"].map(|cause| of(explained, cause));
@@ -279,13 +281,14 @@ fn walked(mode: Mode) {
     });
 }
 
-/// Lines that are read one byte at a time, and written one by one.
+/// Number of lines, which are read byte by byte and written one at a time.
 const LINES: usize = 2000;
 
-/// How often a shell may wait for home to read and write them, of some 13,000 times: until home has seen that it does, and that nobody else reads them.
+/// Maximum round trips for the shell's roughly 13,000 reads and writes. They are needed until home has
+/// detected the pattern and that there is no other reader.
 const WAITS_MAX: u64 = 5000;
 
-/// Pipes and files that a job has from home.
+/// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
 fn printed(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -318,13 +321,14 @@ fn printed(mode: Mode) {
     arena.expect_clean();
 }
 
-/// As many bytes as the kernel asks for 512 times.
+/// Creates a file that takes 512 kernel read requests.
 const LARGE: &str = "head -c 64M /dev/zero > large";
 
-/// How often contents may be asked for: of that file, and of what starts the programs, of which nothing is kept yet.
+/// Maximum read round trips for the large file, including a cold program start.
 const READS_OF_LARGE: u64 = 150;
 
-/// A large file that is read from one end to the other is asked for in large pieces, or not at all: the embedded node is handed it.
+/// A sequentially read large file is fetched in large chunks, or not at all: the embedded node gets its
+/// descriptor.
 fn through(mode: Mode) {
     waited(mode, LARGE, "cat large > /dev/null", |explained| {
         let reads = explained["all"]["causes"]["miss"]["operations"]["read"]["trips"].as_u64();
@@ -332,7 +336,8 @@ fn through(mode: Mode) {
     });
 }
 
-/// Runs a script after `setup`, and looks for what it has waited while its shell is still there.
+/// Runs `script` after `setup` and passes its `afield explain` report to `look` while the shell is still
+/// alive.
 fn waited(mode: Mode, setup: &str, script: &str, look: impl FnOnce(&Value)) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -350,13 +355,14 @@ fn waited(mode: Mode, setup: &str, script: &str, look: impl FnOnce(&Value)) {
     arena.expect_clean();
 }
 
-/// A directory with files and links that no node has seen; reading the links again does not change when they were read.
+/// Creates a directory of files and symlinks that no node has cached. The links are read once, so that later
+/// reads do not update their atime.
 const LISTED: &str = "mkdir many; cd many; for i in $(seq 400); do echo $i > f$i; done; for i in $(seq 100); do ln -s f$i l$i; done; ls -l > /dev/null";
 
-/// How often something may be asked about them, and about what the programs need.
+/// Maximum round trips for listing the directory, including program startup.
 const LISTED_MAX: u64 = 60;
 
-/// Of each file are asked attributes, access lists, times of birth; of links where they lead.
+/// Listing a directory needs few round trips for its files' attributes, ACLs, birth times and link targets.
 fn listed(mode: Mode) {
     waited(
         mode,
@@ -373,10 +379,11 @@ fn listed(mode: Mode) {
     );
 }
 
-/// How often the shortest job is made.
+/// Number of times that the minimal job is run.
 const JOBS: usize = 6;
 
-/// Home says one thing to the node: that the job is to be started. All else that its start and its end take comes from there, and waits for nothing.
+/// A warm job needs one frame from home, the start request. Everything else is sent by the node without
+/// waiting.
 fn begun(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -387,10 +394,10 @@ fn begun(mode: Mode) {
         job.arguments.extend(words.iter().map(Into::into));
         job
     };
-    // The session stays.
+    // This job keeps the session alive.
     let mut first = arena.start(&job(&["sh", "-c", "echo up; read x < go"]));
     first.until_output("up\n");
-    // Nothing, if they are on one machine.
+    // The embedded node has no frame counter.
     let said = || -> Option<u64> {
         let links = arena.run(&arena.afield(&["ps", "--links", "--json"]));
         let links: Value = serde_json::from_slice(&links.stdout).expect("JSON");
@@ -403,7 +410,7 @@ fn begun(mode: Mode) {
         let pid = running.pid();
         running.wait().expect_exit(0);
         let more = said().zip(before).map(|(after, before)| after - before);
-        // Besides, home may close what has not been used for a while, and says then that it has.
+        // Take the minimum: home may also send frames when it closes idle files.
         least = more.min(least.or(more));
         let explained = trips(&arena, pid);
         let waited = ["miss", "revalidation", "change", "home_call"].map(|cause| of(&explained, cause));

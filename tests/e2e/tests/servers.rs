@@ -1,8 +1,9 @@
-//! Real programs that talk: servers afield with clients at home, clients afield with servers at home, and both.
+//! Real network programs, with the server, the client or both running on the node.
 
 use afield_e2e::{Case, Mode, Place, cases, check, long_cases, user_cases};
 
-/// A port that no other test of this run has, and a wait until it is served. The tests' own processes have different numbers.
+/// Shell prelude that derives a per-test port from the pid and defines `until_served`, which waits for a
+/// listener.
 const PORT: &str = "PORT=$((10000 + $$ % 7000 * 3)); URL=http://127.0.0.1:$PORT; until_served() { until (exec 3<>/dev/tcp/127.0.0.1/${1-$PORT}) 2> /dev/null; do kill -0 $! || break; sleep 0.05; done; }; ";
 
 fn at_home(script: &str) -> Case {
@@ -13,7 +14,7 @@ fn afield(script: &str) -> Case {
     Case::guest_bash(&format!("{PORT}{script}"))
 }
 
-/// A web server's files and configuration; a certificate of an authority of its own.
+/// Creates the web server's files and defines `web`, which writes its configuration.
 const WEB: &str = r#"
 mkdir www logs; seq $((150000 * SCALE)) > www/large; echo hello > www/small; head -c 100000 /dev/zero > www/zeros
 web() { cat > nginx.conf <<CONF
@@ -31,7 +32,7 @@ openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -
 printf 'subjectAltName=DNS:localhost,IP:127.0.0.1' > names; openssl x509 -req -in request.pem -CA ca.pem -CAkey ca.key -CAcreateserial -extfile names -out cert.pem -days 30; } 2> /dev/null
 "#;
 
-/// Removes what differs from run to run.
+/// Removes the files that vary between runs.
 const CLEAN: &str = "; rm -rf www logs t? nginx.* socket *.pem *.key *.srl names *.out";
 
 fn web(script: &str) -> Case {
@@ -67,10 +68,10 @@ redis debug digest > before; redis dbsize; redis info server | grep -c process_i
 redis-check-rdb dump.rdb | grep -c 'RDB looks OK'; redis_up; redis debug digest | cmp - before && echo intact; redis shutdown; wait $!; echo $?; rm -rf log before dump.rdb appendonlydir")).tools(&["redis-server", "redis-cli"]).seconds(120);
 }
 
-/// A user of this number has a name only by this library.
+/// Gives the test user a passwd entry through nss_wrapper.
 const NAMED: &str = "printf 'afield:x:%d:%d::%s:/bin/sh\\n' $(id -u) $(id -g) $PWD > passwd; echo afield:x:$(id -g): > group; export NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group LD_PRELOAD=libnss_wrapper.so; ";
 
-/// `initdb` takes as long as all the rest: it is afield only in the long run.
+/// The PostgreSQL case. `initdb` takes as long as all the rest, so it runs on the node only in the long run.
 fn postgres() -> Case {
     at_home(&format!("PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; {NAMED}
 $([ $SCALE = 1 ] || echo $AF) initdb --no-sync -D data -A trust -U me > log 2>&1; echo initdb $?; echo \"unix_socket_directories='$PWD'
@@ -84,7 +85,7 @@ psql -Atc 'set max_parallel_workers_per_gather = 2; set parallel_setup_cost = 0;
     .tools(&["bash"]).needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").needs("/usr/lib/postgresql").seconds(300)
 }
 
-/// Only as an ordinary user: it refuses to be root.
+/// Runs a case only as an unprivileged user, for programs that refuse to run as root.
 fn only_user(name: &str, case: &Case, place: Place) {
     check(
         name,
@@ -93,7 +94,7 @@ fn only_user(name: &str, case: &Case, place: Place) {
     );
 }
 
-/// Keys, a server's configuration for an ordinary user, and a client's.
+/// Creates ssh keys, an unprivileged server configuration and a client configuration.
 const SSH: &str = "ssh-keygen -q -t ed25519 -N '' -f host; ssh-keygen -q -t ed25519 -N '' -f key; mkdir in; echo PATH=$PATH > in/environment; printf \"Port $PORT\\nListenAddress 127.0.0.1\\nHostKey $PWD/host\\nAuthorizedKeysFile $PWD/key.pub\\nStrictModes no\\nUsePAM no\\nPidFile $PWD/sshd.pid\\nSubsystem sftp internal-sftp\\nAcceptEnv WORD\\nPrintMotd no\\nPrintLastLog no\\n\" > sshd_config
 printf \"Host *\\nPort $PORT\\nUser afield\\nIdentityFile $PWD/key\\nUserKnownHostsFile $PWD/known\\nStrictHostKeyChecking accept-new\\nLogLevel ERROR\\nIdentityAgent none\\nKexAlgorithms curve25519-sha256\\n\" > config; seq 1 200000 > large; ";
 const SSH_CLEAN: &str = "; rm -rf host* key* sshd* config known large passwd group in log copy";
@@ -107,8 +108,8 @@ kill $!; wait $!; echo $?{SSH_CLEAN}"))
 }
 
 cases! {
-    /// With all that only root's does: a process without rights, in a directory of its own, serves whoever is not known yet. What the
-    /// account's shell does at a login is not what is tried.
+    /// sshd as root, with privilege separation: an unprivileged chrooted process serves unauthenticated
+    /// clients. The account's login scripts are not under test.
     ssh_server_of_root: at_home(&format!("[ $(id -u) = 0 ] || exit 0; mkdir -p -m 755 /run/sshd; {SSH}sed -i 's/^User .*/User root/' config; echo PermitRootLogin yes >> sshd_config; echo SetEnv HOME=$PWD >> sshd_config; $AF /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; S() {{ ssh -F config \"$@\"; }}
 S 127.0.0.1 'echo out; echo err >&2; exit 3'; echo $?; echo input | S 127.0.0.1 'tr a-z A-Z; id -u'; S 127.0.0.1 cat $PWD/large | cmp - large && echo same; S -tt 127.0.0.1 'tty | cut -c 1-9; exit 4' < /dev/null; echo $?; S -i nosuch -o IdentitiesOnly=yes -o IdentityFile=nosuch -o BatchMode=yes 127.0.0.1 true 2> /dev/null; echo $?; scp -q -F config large 127.0.0.1:$PWD/copy; cmp copy large && echo copied; kill $!; wait $!; echo $?; grep -c '^Accepted publickey for root' log{SSH_CLEAN}"))
         .tools(&["ssh", "ssh-keygen"]).needs("/usr/sbin/sshd").seconds(120);
@@ -132,9 +133,10 @@ user_only! {
     postgres: postgres();
     ssh_client: ssh("", "$AF");
     ssh_server: ssh("$AF", "");
-    /// Further sessions go to the first by way of a UNIX socket, their descriptors with them.
+    /// Connection multiplexing: later sessions pass their descriptors to the master over a UNIX socket.
     ssh_shared: at_home(&format!("{NAMED}{SSH}/usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; $AF ssh -F config -M -S $PWD/in/mux -f -N 127.0.0.1 > /dev/null 2>&1; $AF ssh -F config -S $PWD/in/mux -O check 127.0.0.1 2>&1 | sed 's/[0-9]//g'; echo word | $AF ssh -F config -S $PWD/in/mux 127.0.0.1 'cat; echo shared; exit 5'; echo $?; $AF ssh -F config -S $PWD/in/mux 127.0.0.1 cat $PWD/large | cmp - large && echo same; $AF ssh -F config -S $PWD/in/mux -O exit 127.0.0.1 2>&1; kill $!; wait $!; echo $?{SSH_CLEAN}")).tools(&["ssh"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
-    /// A port of home's led through the connection. (`ssh` may look whether it is to end just before the signal comes, and then wait.)
+    /// Forwards a port at home. `ssh` can miss a signal that arrives just before it blocks, so it is killed
+    /// repeatedly.
     ssh_forward: at_home(&format!("{NAMED}{SSH}mkdir www; cp large www; /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; P=$!; python3 -m http.server -b 127.0.0.1 -d www $((PORT + 1)) 2> /dev/null & W=$!; until_served $((PORT + 1)); $AF ssh -F config -N -L 127.0.0.1:$((PORT + 2)):127.0.0.1:$((PORT + 1)) 127.0.0.1 & until_served $((PORT + 2)); curl -s http://127.0.0.1:$((PORT + 2))/large | cmp - large && echo same; while kill $! 2> /dev/null; do sleep 0.1; done; wait $!; kill $W $P; wait; rm -r www{SSH_CLEAN}")).tools(&["ssh", "python3", "curl"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
 }
 
@@ -221,7 +223,7 @@ if __name__ == "__main__":
     a, b = socket.socketpair(); r, w = os.pipe(); socket.send_fds(a, [b"m"], [w, a.fileno()]); _, fds, flags, _ = socket.recv_fds(b, 10, 5); os.write(fds[0], b"z"); print(os.read(r, 1), len(fds), flags)
 "#;
 
-/// The server of forks is asked, over a socket of home's, with the pipes of the new process.
+/// Python's forkserver receives each new process's pipes over a socket at home.
 const FORKSERVER: &str = r#"
 import multiprocessing as m, os, socket, sys, time
 def add(shared, lock, n):
@@ -299,7 +301,7 @@ if (cluster.isPrimary) (async () => {
   console.log(await new Promise(done => { two.on('message', m => done(String(m))); two.send('hi', one.address().port, '127.0.0.1'); })); one.close(); two.close();
   const halfOpen = net.createServer({ allowHalfOpen: true }, c => { c.on('end', () => setTimeout(() => c.end('late'), 20)); c.resume(); }); await new Promise(done => halfOpen.listen(0, done));
   console.log(await new Promise(done => { const c = net.connect(halfOpen.address().port); c.end('x'); c.on('data', d => done(String(d))); })); halfOpen.close();
-  // The listener is handed to the workers, and each connection.
+  // The listener and each connection are passed to the workers.
   const workers = [cluster.fork(), cluster.fork()]; const ports = await Promise.all(workers.map(w => new Promise(done => w.on('listening', a => done(a.port)))));
   const pids = new Set(); for (let i = 0; i < 20; i++) pids.add(String((await get({ port: ports[0], host: '127.0.0.1', agent: false }))[1])); console.log(ports[0] === ports[1], pids.size);
   for (const w of workers) { const end = new Promise(done => w.on('exit', done)); w.disconnect(); console.log('exit', await end); }
@@ -342,7 +344,7 @@ cases! {
     dbus_of_home: Case::home("dbus-run-session -- sh -c '$AF dbus-send --session --print-reply --dest=org.freedesktop.DBus / org.freedesktop.DBus.NameHasOwner string:org.freedesktop.DBus | tail -n 1; $AF gdbus call --session --dest org.freedesktop.DBus --object-path / --method org.freedesktop.DBus.ListActivatableNames | cut -c 1-3; gdbus emit --session --object-path /a --signal a.b.c 5' 2> /dev/null; echo $?").tools(&["dbus-run-session", "dbus-send", "gdbus"]);
 }
 
-/// Makes `picture.png`, of 300 by 200 points.
+/// Creates `picture.png`, 300 by 200 pixels.
 const PICTURE: &str = r#"
 python3 -c "
 import struct, zlib
@@ -351,7 +353,7 @@ rows = b''.join(b'\0' + b''.join(bytes((x & 255, y & 255, x * y & 255)) for x in
 open('picture.png', 'wb').write(b'\x89PNG\r\n\x1a\n' + part(b'IHDR', struct.pack('>IIBBBBB', 300, 200, 8, 2, 0, 0, 0)) + part(b'IDAT', zlib.compress(rows)) + part(b'IEND', b''))"
 "#;
 
-/// A display server, and a program that shows a picture: their windows are in memory that both have. What is seen is compared.
+/// A Wayland compositor and an image viewer that share window buffers. Screenshots are compared.
 const DISPLAY: &str = r#"
 export XDG_RUNTIME_DIR=$PWD/run WAYLAND_DISPLAY=display; mkdir -m 700 run
 printf '%s\n' '[core]' idle-time=0 '[shell]' clock-format=none panel-position=none locking=false animation=none startup-animation=none close-animation=none > run/weston.ini
@@ -366,8 +368,9 @@ kill $server; wait $server; echo $?
 rm -r run picture.png
 "#;
 
-/// The same of the X Window System, whose clients tell numbers of shared memory. Home has some with low ones, in which the server would find
-/// nothing but zeros. `feh` forgets a signal that comes between its last look for one and its waiting for the server: it is told until it ends.
+/// An X server and an image viewer that exchange System V shared memory IDs. Home first takes the low IDs, so
+/// that a mix-up shows as zeros. `feh` can miss a signal that arrives just before it blocks, so it is killed
+/// repeatedly.
 const X11: &str = r#"
 numbers=$(for i in {1..100}; do ipcmk -M 400000; done | sed 's/.* //')
 shoot() { xwd -root -silent | tail -c 480000 > $1; }
@@ -405,7 +408,7 @@ long_cases! {
     redis_benchmark: at_home(&format!("{REDIS}redis_up \"$AF\"; redis-benchmark -p $PORT -n 5000 -c 20 -q -t ping,set,get,lpush,lrange_100 | sed 's/: .* requests/ requests/; s/,.*//' | tr '\\r' '\\n' | grep -a 'per second' | cut -d: -f1 | sort -u; redis-benchmark -s $PWD/socket -n 20000 -P 16 -c 10 -q -t set,get > /dev/null; echo $?; $AF redis-benchmark -p $PORT -n 1000 -c 10 -q -t set > /dev/null; echo $?; redis dbsize; redis subscribe ch > subscribed 2> /dev/null & W=$!; until redis pubsub numsub ch | grep -q '^1'; do sleep 0.05; done; redis publish ch one; redis publish ch two; redis publish ch three; redis client kill type pubsub; wait $W; cat subscribed; redis shutdown; wait; rm -rf subscribed log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
     redis_both: afield(&format!("{REDIS}redis_up; for i in $(seq 100); do echo \"set k$i $i\"; done | redis | sort | uniq -c; redis dbsize; redis-benchmark -p $PORT -n 2000 -c 10 -q -t set > /dev/null; echo $?; redis shutdown; wait; rm -rf log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
     nginx_without_sendfile: web(&format!("{WEB}web off; $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/large | cmp - www/large && echo same; curl -s --limit-rate 30M $URL/large | cmp - www/large && echo same slowly; curl -s -m 0.2 --limit-rate 100k $URL/large > /dev/null; echo $?; curl -s $URL/small; kill $!; wait $!; echo $?"));
-    /// Load from home, as much as there can be: nothing may fail.
+    /// No request may fail under full load from home.
     nginx_under_load: web(&format!("{WEB}web on; $AF nginx -p $PWD -c nginx.conf & until_served; wrk -t 2 -c 50 -d 1 --timeout 30 $URL/small > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; grep -c Requests/sec wrk.out; wrk -t 2 -c 8 -d 1 --timeout 30 $URL/large > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; curl -s $URL/large | cmp - www/large && echo same; kill -QUIT $!; wait $!; echo $?"));
     tls_both: afield(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
 nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$((PORT + 1)); curl -s --cacert ca.pem $S/large | cmp - www/large && echo same; curl -s $S/small; echo $?; kill $!; wait $!; echo $?{CLEAN}")).tools(&["nginx", "curl", "openssl"]).seconds(120);

@@ -1,8 +1,8 @@
-//! What a shell does: pipelines, substitutions, here-documents, subshells, traps, jobs.
+//! Shell features: pipelines, substitutions, here-documents, subshells, traps and jobs.
 
 use afield_e2e::{Case, cases, every_place};
 
-/// Groups that are killed while they are being made.
+/// Kills process groups while their members are still forking.
 const GROUPS: &str = r#"
 import contextlib, os, signal, time
 for i in range(40):
@@ -35,39 +35,42 @@ cases! {
     functions_and_arithmetic: Case::guest("f() { [ $1 -le 1 ] && echo 1 && return; echo $(($1 * $(f $(($1 - 1))))); }; f 6");
     trap_exit: Case::guest("trap 'echo bye' EXIT; echo hello; exit 3");
     trap_signal: Case::guest("trap 'echo got usr1' USR1; kill -USR1 $$; echo after; trap - USR1; trap 'echo term; exit 9' TERM; kill $$; echo never");
-    /// `sh` waits in `sigsuspend`. What came before that would interrupt nothing.
+    /// Signal only once `sh` is in `sigsuspend`; an earlier signal would not interrupt `wait`.
     trap_in_wait: Case::guest("trap 'echo usr1' USR1; p=$$; (until grep -q suspend /proc/$p/wchan; do :; done; kill -USR1 $p; exec sleep 1) & wait $!; echo $?; wait; echo done");
     trap_of_child: Case::guest_bash("exec 2> /dev/null; set -m; trap 'echo child' CHLD; true & wait; trap - CHLD; echo end");
     background_and_wait: Case::guest("(exit 3) & a=$!; (exit 4) & b=$!; wait $b; echo $?; wait $a; echo $?; wait; echo $?");
     many_background: Case::guest("for i in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20; do (echo $i > f$i) & done; wait; cat f* | sort -n | tr '\n' ' '");
     wait_any: Case::guest_bash("sleep 30 & a=$!; (exit 6) & wait -n; echo $?; kill $a; wait $a; echo $?");
-    /// When dash tells about a child that was killed depends on when it is told itself.
-    /// `sh` lets go of a dead child before each command, and says nothing then; it says "Killed" if it dies during `wait`.
+    /// dash prints "Killed" only if the child dies during `wait`; before other commands it reaps silently.
+    /// Waiting for the child to disappear first makes the output deterministic.
     kill_child: Case::guest("sleep 60 & kill $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; sleep 60 & kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; kill -0 $!; echo $?");
     kill_group: Case::guest_bash("set -m; (sleep 60 & sleep 60 & wait) & until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done; kill -TERM -- -$!; wait $!; echo $?");
-    /// Also who is just being made, at one moment or another: whoever is left holds the pipe. Bash's children forget a
-    /// signal that comes between `fork` and `exec`, and perl's have none that comes while it blocks all for `fork`.
+    /// A group signal also kills members that are being forked; a survivor would hold the pipe open. Uses
+    /// Python, because bash's children lose a signal between `fork` and `exec`, and perl's miss one that
+    /// arrives while it blocks signals for `fork`.
     kill_groups: Case::guest("python3 groups.py | uniq -c").setup(&format!("cat > groups.py <<'END'\n{GROUPS}END\n")).tools(&["python3"]);
     stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?");
-    /// A regular file is opened once more by these names, with an offset of its own.
+    /// `/dev/stdin` and `/dev/stdout` reopen a regular file with an independent offset.
     standard_streams_by_name: Case::home_bash("seq 3 > in; (read x; $AF cat /dev/stdin; cat) < in; (echo aaaaaa; $AF sh -c 'echo t > /dev/stdout') > out; cat out");
-    /// A shell reads its own lines of what home's shell and its children read, too.
+    /// A guest shell consumes only its own lines from a pipe that it shares with home's shell and with its
+    /// children.
     standard_input_shared: Case::home_bash("seq 9 | (read a; $AF sh -c 'read b; sh -c \"read c; echo child \\$c\"; read d; echo $b $d'; read e; echo $a $e; $AF cat)");
-    /// (What Bash prints goes line by line, and a shell that reads a script takes what is there.)
+    /// The script is piped from a file: bash would write it line by line, and `sh` reads whatever is
+    /// available.
     script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script");
-    /// Lines of several writers, of whose reader takes his time, stay whole.
+    /// Lines from several writers stay intact with a slow reader.
     standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
-    /// Whoever would write to a running program's file is refused, wherever the program computes.
-    /// The case does not poll by opening the file: home cannot begin to protect a file that is open for writing.
+    /// Writing to a running executable fails with `ETXTBSY`, wherever it runs. The case does not poll by
+    /// opening the file, because home cannot start protecting a file that is open for writing.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & executed() { for e in /proc/[0-9]*/exe; do [ $e -ef prog ] && return; done; }; until executed; do sleep 0.05; done; true 2> /dev/null >> prog; echo $?; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
-    /// It computes where its caller is.
+    /// A nested `afield run` executes its program on the caller's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");
-    /// Files are those that the caller sees, whatever an agent outside sees by the same names.
+    /// A job sees its caller's mount namespace, not that of an agent outside it.
     other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -m bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
     exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");
-    /// A signal that is ignored comes while files are closed for another program, which waits for home: closing drops a lock.
+    /// An ignored signal arrives while `execve` waits for home to close a locked file.
     exec_while_signalled: Case::home_bash("$AF perl again.pl $((15 * SCALE)) & p=$!; while kill -WINCH $p 2> /dev/null; do sleep 0.001; done; wait $p; echo $?")
         .setup("echo 'use Fcntl q(:flock); $n = shift; $n or exit 7; open F, q(>>f) or die; flock F, LOCK_EX; syswrite F, 1; exec $^X, $0, $n - 1' > again.pl").tools(&["perl"]);
     exec_redirects: Case::guest("exec 3>out 4<>rw; echo three >&3; echo four >&4; exec 3>&-; cat out rw; echo x >&3; echo $?");
@@ -78,7 +81,8 @@ cases! {
     echo_of_parents: Case::guest("[ $PPID -gt 0 ] && [ $(sh -c 'echo $PPID') = $$ ] && echo the parent is the parent");
     own_pid_in_proc: Case::guest("[ $(readlink /proc/self/cwd) = \"$PWD\" ] && [ -d /proc/$$ ] && tr '\\0' ' ' < /proc/$$/cmdline | cut -c1-20");
     test_files: Case::guest("mkfifo p; ln -s nowhere l; mkdir d; :>f; for x in p l d f n /dev/null; do for t in b c d e f g h k L p r s S u w x; do [ -$t $x ] && printf %s $t; done; echo \" $x\"; done");
-    /// A process begins with no times, whatever its parent has used; how long a fork takes is not said here.
+    /// A new process starts with zero CPU times, whatever its parent has used. The cost of `fork` is not
+    /// tested.
     times_of_children: Case::guest_bash("i=0; while [ $i -lt 100000 ]; do i=$((i+1)); done; times | head -n 1 | grep -c '^0m0.0.*s 0m0.0'; times | tail -n 1; ( i=0; while [ $i -lt 100000 ]; do i=$((i+1)); done ); times | tail -n 1; times > t; tail -n 1 t | grep -c '^0m0.0'; rm t");
     big_environment: Case::guest_bash("for i in {1..500}; do printf -v V$i %0200d $i; export V$i; done; env | grep ^V | sort | md5sum; sh -c 'echo ${#V500}'");
     long_argument_list: Case::guest_bash("printf '%s\n' {1..40000} | wc -l; /bin/echo {1..20000} | md5sum; /bin/echo $(printf %0200000d 1) 2>&1 | cut -c1-60");

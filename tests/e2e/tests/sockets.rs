@@ -1,4 +1,4 @@
-//! Sockets of every family: what one program sees of them, and what programs afield and at home say to each other.
+//! Sockets of every family, within one program and between guests and processes at home.
 
 use afield_e2e::{Case, cases, long_cases, mask, rounds, user_cases};
 
@@ -23,11 +23,11 @@ user_cases! {
     families: Case::program("families").setup(CABLE_IS_UP);
 }
 
-/// The kernel finds out a moment after the network is made, and then gives the cable an address.
+/// Waits for the veth carrier, which the kernel detects (and then assigns an address) shortly after setup.
 const CABLE_IS_UP: &str =
     "while ip route show dev cable 2> /dev/null | grep -q linkdown; do sleep 0.01; done";
 
-/// The two halves of a conversation, each sent afield or kept at home; both outputs, one after the other.
+/// Builds a case with a server and a client, each run at home or with `$AF`, and prints both outputs.
 fn meeting(server: &str, caller: &str, kind: &str) -> Case {
     Case::home(&format!(
         "{server} $BIN/meeting serve {kind} place > served 2>&1 & {caller} $BIN/meeting call {kind} place > called 2>&1; echo $?; wait $!; echo $?; cat served called; ls"
@@ -35,7 +35,7 @@ fn meeting(server: &str, caller: &str, kind: &str) -> Case {
     .with_program("meeting")
 }
 
-/// The two halves of handing over an open file, each sent afield or kept at home; what each has said, and what there is afterwards.
+/// Builds a case in which one process passes an open file to another, each run at home or with `$AF`.
 fn handing(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("handing", (giver, taker), kind)
 }
@@ -47,12 +47,13 @@ fn handing_by(program: &'static str, (giver, taker): (&str, &str), kind: &str) -
     .with_program(program)
 }
 
-/// Memory that both have.
+/// Builds a case in which two processes share memory.
 fn common(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("common", (giver, taker), kind)
 }
 
-/// What no program at home can have from a guest, and a piece of the reason that is told for each.
+/// Builds a case for descriptors that a guest cannot pass to a home process. `reasons` lists fragments of the
+/// expected messages.
 fn refusing(program: &'static str, reasons: &str) -> Case {
     Case::home(&format!(
         r#"AFIELD_VERBOSE=true $AF $BIN/{program} give refused place > given 2> told & $BIN/{program} take refused place > /dev/null; wait $!
@@ -68,7 +69,7 @@ cat given"#
     .with_program(program)
 }
 
-/// A pipe and a connection, by the means of Python's library.
+/// Passes pipe ends over a UNIX socket with Python's standard library.
 const PYTHON: &str = r#"cat > give.py <<'END'
 import os, socket, threading
 from multiprocessing import reduction
@@ -112,7 +113,7 @@ peer.send(b'y')
 END
 "#;
 
-/// A pair of sockets, by the same means: one end goes, a thread waits at the other.
+/// Passes one end of a socket pair with Python while a thread blocks on the other end.
 const PYTHON_PAIR: &str = r#"cat > give.py <<'END'
 import socket, threading
 listener = socket.socket(socket.AF_UNIX)
@@ -156,7 +157,7 @@ peer.send(b'y')
 END
 "#;
 
-/// What a guest has of its own, handed to a program at home.
+/// Builds a case in which a guest passes a node-local object to a process at home.
 fn handing_home(program: &'static str, kind: &str) -> Case {
     handing_by(program, ("$AF", ""), kind)
 }
@@ -176,7 +177,7 @@ fn python_handing(programs: &str) -> Case {
 }
 
 cases! {
-    /// The program at home has the number that a guest of the same session had. (Only root can choose it.)
+    /// The receiver at home reuses the pid of an earlier guest of the session. Only root can arrange that.
     pipe_entrusted_to_who_has_a_guests_number: Case::home(
         "$AF sh -c 'echo $$ > number'; $AF $BIN/entrusting give reading place > given 2>&1 & $BIN/again $(cat number) $BIN/entrusting take reading place > taken 2> told; \
          echo $?; wait $!; echo $?; cat given taken; [ $(id -u) != 0 ] || cat told; rm number told",
@@ -201,7 +202,7 @@ user_cases! {
     timers_entrusted: entrusting("timers");
     watches_entrusted: entrusting("watches");
     child_entrusted: entrusting("child");
-    /// What cannot be passed stays as it is, and the user is told why. Natively it can.
+    /// A descriptor that cannot be passed (unlike natively) stays intact, and the reason is reported.
     refused_to_be_entrusted: refusing("entrusting", "'an object watched by epoll is' 'its epoll registration'");
     common_memory_of_home: common("", "$AF", "plain");
     common_memory_of_guests: common("$AF", "$AF", "plain");
@@ -253,14 +254,14 @@ cases! {
     tcp_server_at_home: meeting("", "$AF", "tcp");
     tcp_caller_at_home: meeting("$AF", "", "tcp");
     tcp_both_afield: meeting("$AF", "$AF", "tcp");
-    /// Both in one job: the pid of either is known to the other's kernel.
+    /// With both ends in one job, each peer's pid also exists on the node.
     both_in_one_job: Case::guest("$BIN/meeting serve plain place > served & $BIN/meeting call plain place > called; echo $?; wait $!; echo $?; cat served called").with_program("meeting");
-    /// Inherited from home: the connection is the program's standard input and output.
+    /// The guest inherits a TCP connection from home as descriptor 3.
     inherited: Case::home_bash("$BIN/meeting serve tcp place > served & while ! [ -e place ]; do sleep 0.01; done; exec 3<>/dev/tcp/127.0.0.1/$(cat place); $AF python3 -c 'import socket\ns = socket.socket(fileno=3)\nprint(s.family, s.type, s.getpeername()[0], s.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE))\ns.shutdown(socket.SHUT_WR)\n'; exec 3>&-; wait; tail -n 1 served").with_program("meeting").tools(&["python3"]);
 }
 
-/// Connections between two programs, either afield or at home, and what each sees when the other has told what it has done. What is done
-/// depends on the seed.
+/// Builds a case in which two programs, at home or on the node, perform seeded random socket operations and
+/// check each other's effects.
 fn flowing(peer: &str, guest: &str, seed: u32, steps: u32) -> Case {
     Case::home(&format!(
         "{peer} python3 flowing.py peer place & {guest} python3 flowing.py guest place {seed} {steps}; wait; rm place"
@@ -274,7 +275,7 @@ const FLOWING: &str = include_str!("../programs/flowing.py");
 const LOCAL_STREAMS: &str = include_str!("../programs/local_streams.py");
 const TAKING_TURNS: &str = include_str!("../programs/taking_turns.py");
 
-/// Both ends of a connection in one program, each written by a thread of its own until both are full, read, and at their end.
+/// Two threads fill both directions of one connection, which are then read to EOF.
 const BOTH_WAYS: &str = r#"
 import socket, threading, os, struct
 N = 3000000
@@ -294,7 +295,7 @@ for _ in range(int(os.environ["SCALE"])):
     for t in ts: t.join()
 "#;
 
-/// Who wants all gets all, also if it is more than home sends at once.
+/// `MSG_WAITALL` returns everything, even more than home sends in one frame.
 const ALL: &str = r#"
 import socket, threading
 N = 9 << 20
@@ -309,7 +310,8 @@ for family in (socket.AF_INET, socket.AF_UNIX):
     got, _, flags, _ = b.recvmsg(N, 0, socket.MSG_WAITALL); t.join(); print(len(got), got == data[:-5], flags)
 "#;
 
-/// A process at home signals a guest, or sends it a datagram, and then writes to it.
+/// Builds a case in which a home process sends a guest a signal or datagram and then stream data, to check
+/// their order.
 fn heeding(kind: &str) -> Case {
     Case::home(&format!(
         "mkfifo place; $AF $BIN/heeding serve place {kind} > served & $BIN/heeding call place {kind}; wait; cat served; rm place"
@@ -333,9 +335,11 @@ cases! {
 }
 
 cases! {
-    /// Addresses and routes are home's. (For a moment the kernel looks whether others have an address.) Its named network namespaces are not to be had (docs/compatibility.md).
+    /// Guests see home's addresses and routes. Addresses are briefly tentative during duplicate detection,
+    /// and home's named network namespaces are unavailable (docs/compatibility.md).
     ip_tool: Case::guest("(ip -o addr; ip route; ip -6 route; ip -o link | cut -d: -f1,2; ip neigh show nud permanent; ip rule) 2>&1 | grep -v '^Error: Peer netns' | sed 's/ tentative//'").setup(CABLE_IS_UP).tools(&["ip"]);
-    /// Home's tables name the guest, under its own pid and name. A child has the socket until it executes something, so it has ended before.
+    /// Home's socket tables show the guest's pid and name. A child shares the socket until it calls `execve`,
+    /// so the check waits for the child to exit.
     shown_by_ss: Case::home("mkfifo go; $AF python3 -c 'import socket, subprocess, os\ns = socket.socket(); s.bind((\"127.0.0.1\", 0)); s.listen(5)\nprint(subprocess.run([\"ss\", \"-Hltnp\", \"sport = \" + str(s.getsockname()[1])], stdout=-1, text=True).stdout.split(\"users\")[1].replace(str(os.getpid()), \"PID\").split(\",fd\")[0], flush=True)\nopen(\"port\", \"w\").write(str(s.getsockname()[1])); open(\"pid\", \"w\").write(str(os.getpid()))\nopen(\"go\").read()' & while ! [ -s pid ]; do sleep 0.01; done; ss -Hltnp \"sport = $(cat port)\" | sed \"s/pid=$(cat pid),fd=[0-9]*/PID/; s/.*users//\"; p=$(printf :%04X $(cat port)); grep -c \"^ *[0-9]*: [0-9A-F]*$p \" /proc/net/tcp; grep -c \"^ *[0-9]*: [0-9A-F]*$p \" /proc/$(cat pid)/net/tcp; echo > go; wait; rm go port pid").tools(&["ss", "python3"]);
     left_to_a_child: Case::home("$AF python3 left.py serve > served 2>&1 & python3 left.py call; wait; cat served; rm port").setup(&format!("cat > left.py <<'END'\n{LEFT}\nEND\n")).tools(&["python3", "ss"]).seconds(60);
     proc_net: Case::guest("head -n 1 /proc/net/tcp /proc/net/udp /proc/net/unix /proc/self/net/tcp; grep -c : /proc/net/dev; cat /proc/sys/net/ipv4/ip_local_port_range; cat /proc/sys/net/core/somaxconn; hostname");
@@ -351,8 +355,8 @@ long_cases! {
     flowing_in_one_job: Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place").setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n")).tools(&["python3"]).seconds(240);
 }
 
-/// A server whose connection is its child's as well, then the child's alone, who is ended while there is something to read; and who at
-/// home is seen to have it meanwhile.
+/// A server shares a connection with its child, then leaves it to the child, which is killed with unread
+/// data. Also checks the owner that `ss` shows at home.
 const LEFT: &str = r#"
 import hashlib, os, re, signal, socket, subprocess, sys
 

@@ -1,4 +1,4 @@
-//! Jobs at home whose programs go to nodes: `afield run --spread`.
+//! `afield run --spread`: jobs that run at home and place the programs they execute on nodes.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -8,7 +8,8 @@ use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, far_modes, need, r
 
 use crate::limits::Limit;
 
-/// Runs what follows `$S` spread over the mode's node, or natively. `burn N`, `awk` and compilers go there as soon as it is connected.
+/// Builds a case in which `$S` runs a command with `--spread`. `burn N`, `awk` and compilers go to the node
+/// once it is connected.
 fn spread(script: &str) -> Case {
     const BEGIN: &str = "S=${AF:+\"env AFIELD_GO=awk,burn,cc1 ${AF% --} --spread --\"}; \
         printf '#!/usr/bin/awk -f\\nBEGIN { for (i = 0; i < 1000000; i++) x += i %% ARGV[1]; print x, ARGV[1] }\\n' > burn; chmod +x burn; ";
@@ -18,16 +19,17 @@ fn spread(script: &str) -> Case {
 user_cases! {
     programs: spread("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
     make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
-    /// A process that stays behind can execute programs when the supervisor has ended, or was killed.
+    /// A surviving process can still execute programs after the supervisor has exited or was killed.
     left_behind: spread("mkfifo a b; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c 'echo $PPID > ppid; read x < a; /bin/echo alive; ./burn 4; echo > b' & until [ -s ppid ]; do sleep 0.01; done; kill -9 ${AF:+$!}${AF:-$$$$$$} 2>/dev/null; echo > a; read x < b; rm a b ppid").tools(&["awk"]);
 }
 
 cases! {
     ends: spread("$S sh -c 'kill -TERM $$'; echo $?; $S sh -c 'kill -9 $$'; echo $?; $S nosuchprogram 2>/dev/null; echo $?; $S /etc/passwd 2>/dev/null; echo $?; $S sh -c 'nosuch 2>/dev/null; echo $?; /etc/passwd 2>/dev/null; echo $?'");
-    /// Below another supervisor, and from a node.
+    /// `--spread` nested in another spread job, and started from a node.
     in_another_job: spread("$S sh -c \"$S /bin/echo spread twice\"; $AF sh -c \"$S /bin/echo on a node\"; $S sh -c \"$AF /bin/echo to a node\"");
     signals: spread("mkfifo p; $S sh -c 'trap \"echo got it; exit 3\" TERM; echo > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?");
-    /// A name of its own, a script, a directory of its own, an `execveat` and threads that execute.
+    /// Covers a custom `argv[0]`, a script, another working directory, `execveat`, and `execve` from a
+    /// thread.
     ways_to_execute: spread("cat > t.py <<'END'\nimport os, subprocess, threading\nburn = ['other name', 'BEGIN { for (i = 0; i < 500000; i++) x += i; getline name < \"/proc/self/comm\"; print x, ARGV[0], name, ENVIRON[\"A\"] }']\nfor i in range(2):\n  subprocess.run(burn, executable='/usr/bin/awk', env={'A': str(i)})\n  subprocess.run(['./burn', '5'])\n  subprocess.run(['../burn', '5'], cwd='d', preexec_fn=lambda: os.umask(7))\n  if os.fork() == 0:\n    os.execve(os.open('/usr/bin/awk', os.O_RDONLY), burn, {'A': 'descriptor'})\n  os.wait()\n  if os.fork() == 0:\n    threading.Thread(target=lambda: os.execv('./burn', ['burn', '7'])).start()\n    threading.Event().wait()\n  os.wait()\nEND\nmkdir d; $S python3 t.py").tools(&["awk", "python3"]).seconds(60);
     input: spread("$S sh -c './burn 1; read a; echo $a; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\"; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\" f'").stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
 }
@@ -42,7 +44,7 @@ far_modes! {
 
 const BOUND: Duration = Duration::from_secs(60);
 
-/// `afield run --spread` of a script, whose programs of these names go to nodes.
+/// Builds an `afield run --spread` job for a script. Programs named in `go` are sent to nodes.
 fn spread_script(arena: &Arena, go: &str, script: &str) -> Job {
     let mut job = arena.afield(&["run", "--spread", "--verbose", "sh", "-c", script]);
     job.timeout = BOUND;
@@ -50,7 +52,7 @@ fn spread_script(arena: &Arena, go: &str, script: &str) -> Job {
     job
 }
 
-/// Compilers on three nodes, fed by make's job server: the same files as natively.
+/// A parallel make with compilers on three nodes produces the same files as natively.
 fn over_three_nodes(mode: Mode) {
     if !need("over_three_nodes", "make") {
         return;
@@ -62,7 +64,7 @@ fn over_three_nodes(mode: Mode) {
     arena.prepare("cp -r p native; make -s -C native -j2");
     let script = "rm -rf far; cp -r p far; make -s -C far -j6 && diff -r far native";
     let job = spread_script(&arena, "cc1", script);
-    // A node takes part as soon as home has reached it, which a short build may not live to see.
+    // Retry, because a short build may finish before all nodes are connected.
     let until = Instant::now() + BOUND;
     loop {
         let outcome = arena.run(&job);
@@ -77,9 +79,11 @@ fn over_three_nodes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A busy home sends an unknown build tool to a node, as `go` does here. Home must learn there that it executes others; a fork alone does not count.
+/// A busy home may send an unknown build tool to a node (forced here with `AFIELD_GO`). Home must still learn
+/// that it executes other programs; a fork alone does not count.
 fn build_tool_on_a_node(mode: Mode) {
-    // `go` holds only while the node has room. So copies wait at a gate until one is there, and only that one passes.
+    // `AFIELD_GO` applies only while the node has capacity. Start blocked copies until one runs there, and
+    // release only that one.
     const SCRIPT: &str = r#"
 on_node() {
   cp /bin/sh $1
@@ -108,7 +112,8 @@ mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
     arena.expect_clean();
 }
 
-/// A build that leaves the same files in `out` as the same one natively. `clean` makes it begin anew; `go` names programs that are sent to nodes.
+/// A build whose files in `out` must match a native build's. `clean` resets it, and `go` names the programs
+/// to send to nodes.
 struct Build {
     go: &'static str,
     setup: &'static str,
@@ -116,10 +121,10 @@ struct Build {
     clean: &'static str,
 }
 
-/// Files that build tools write for themselves hold times.
+/// Checksums the build output, excluding the build tools' own files, which contain timestamps.
 const SUMS: &str = "(cd out && find . -type f ! -name '.*' ! -name '*.log' ! -name '*.d' ! -path '*/.fingerprint/*' -exec md5sum {} + | sort -k2)";
 
-/// Compilers of whole languages take their time on a busy machine.
+/// Build timeout, generous enough for large compilers on a busy machine.
 const BUILD_BOUND: Duration = Duration::from_secs(400);
 
 fn compare(mode: Mode, build: &Build) {
@@ -179,7 +184,7 @@ cmake -S p -B out -G Ninja -DCMAKE_BUILD_TYPE=RelWithDebInfo > log"#,
     compare(mode, &build);
 }
 
-/// Go's compilers, one for each package.
+/// Go runs one compiler process per package.
 #[test]
 #[ignore = "long run: compiles a part of the standard library"]
 fn a_project_in_go() {
@@ -209,7 +214,7 @@ cd .."#,
     compare(mode, &build);
 }
 
-/// As root: cargo and its compiler are in the home directory of whoever runs the tests.
+/// Runs as the suite's user, in whose home directory cargo and rustc are installed.
 #[test]
 #[ignore = "long run"]
 fn a_project_in_rust() {
@@ -246,10 +251,10 @@ cd .."#;
     compare(mode, &build);
 }
 
-/// Starts processes that sleep until one is on this node; `$A` is afield.
+/// Returns a script that starts `sleep` processes until one runs on `node`, and sets `$A` to afield.
 fn sleep_until_on(arena: &Arena, node: &str) -> String {
     let afield = arena.bin().join("afield");
-    // Not this `grep`, which may be on a node itself, nor the shell that is about to execute it there.
+    // The pattern must not match this `grep`, or the shell about to execute it, which may be on a node too.
     format!(
         "A={}; until $A ps | grep -q '{node}  *running .* [s]leep 1000$'; do sleep 1000 & done; ",
         afield.display()
@@ -264,7 +269,7 @@ fn kill_node(arena: &Arena, number: usize) {
         .for_each(|process| process.kill());
 }
 
-/// A node dies with what runs there: the build tool sees a failed program, and the user reads which node it was.
+/// When a node dies, the parent sees a failed program and the error names the node.
 fn node_killed(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -297,7 +302,7 @@ const TCP: Mode = Mode {
     user: false,
 };
 
-/// A node dies in the middle of a build: that ends right, or fails with a message that names the node, and can be gone on with.
+/// When a node dies during a build, the build either succeeds or fails naming the node, and can be resumed.
 #[test]
 #[ignore = "long run"]
 fn a_node_dies_in_a_build() {
@@ -326,14 +331,14 @@ cp -r b native; make -s -C native -j2"#,
     arena.expect_clean();
 }
 
-/// The cable to a node is pulled: a program there is given up after a minute, long before the link is.
+/// A program on a partitioned node is abandoned after a minute, long before the link's grace period ends.
 #[test]
 #[ignore = "long run"]
 fn a_silent_node_is_given_up() {
     let mut arena = Arena::new(TCP);
     arena.set_grace("600");
     arena.start_node();
-    // One that has not begun goes on at home.
+    // Wait until the program has started; otherwise it would fall back to home.
     let begun = "until $A ps | grep -v starting | grep -q 'node .* [s]leep 1000$'; do :; done; ";
     arena.prepare("mkfifo go");
     let rest = "echo up; wait -n; echo first $?; kill $(jobs -p); wait; echo ended; read x < go";
@@ -345,11 +350,12 @@ fn a_silent_node_is_given_up() {
     job.until_output("up");
     arena.set_cable(false);
     job.until_output("ended");
-    // The link goes on when it can, and only then does the node hear that the programs are to end.
+    // The node learns that the programs were abandoned only once the link resumes.
     arena.set_cable(true);
     let left = arena.watch().until_none(BOUND, |process| process.is_guest());
     assert!(left.is_empty(), "{} guests are left", left.len());
-    // Not earlier: a job that finds no contact replaces the session, whose guests then stay for the time of grace.
+    // Run this only now: a job started without contact replaces the session, whose guests then remain for the
+    // grace period.
     arena.run(&arena.afield_script("exit 3")).expect_exit(3);
     arena.prepare("echo > go");
     let outcome = job.wait();
@@ -360,7 +366,7 @@ fn a_silent_node_is_given_up() {
     arena.expect_clean();
 }
 
-/// More long programs than home has CPUs: some move to a node while they run, and nobody notices.
+/// With more long-running programs than home has CPUs, some are transparently moved to a node.
 #[test]
 #[ignore = "long run"]
 fn long_programs_move_to_a_free_node() {
@@ -387,7 +393,7 @@ fn long_programs_move_to_a_free_node() {
     arena.expect_clean();
 }
 
-/// The last program computes on a slow node, and home has nothing to do any more: it comes home, and nobody notices.
+/// The last program, running on a slow node, is transparently moved home once home is idle.
 #[test]
 #[ignore = "long run"]
 fn a_long_program_comes_home_from_a_slow_node() {
@@ -411,10 +417,10 @@ fn a_long_program_comes_home_from_a_slow_node() {
         outcome.expect_exit(0);
         outcome
     };
-    // That it computes for long is known from now on.
+    // This run teaches the planner that the program is long-running.
     let burn = r#"awk "BEGIN { for (i = 0; i < 100000000; i++) x += i % 7; print x }""#;
     let expected = run(burn);
-    // More than home has CPUs for, so one goes. The others end then.
+    // Start more copies than home has CPUs, so that one goes to the node, then kill the others.
     let spread = run(&format!(
         r#"for name in a b c d; do {burn} > $name & echo $! > $name.pid; done
         until P=$({} ps | sed -n 's/^ *\([0-9]*\) node .*BEGI[N].*/\1/p') && [ "$P" ]; do :; done
@@ -427,7 +433,7 @@ fn a_long_program_comes_home_from_a_slow_node() {
     arena.expect_clean();
 }
 
-/// The terminal's key ends a job everywhere.
+/// Ctrl-C ends a spread job on all nodes.
 fn interrupted(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -1,13 +1,14 @@
-//! What a program starts with, and how its end is seen: arguments, environment, limits, descriptors, statuses.
+//! The state that a program starts with, and how its exit is observed: arguments, environment, limits,
+//! descriptors and statuses.
 
 use afield_e2e::{Case, cases, user_cases};
 
 user_cases! {
-    /// The whole environment arrives, and nothing else.
+    /// The guest gets exactly the caller's environment.
     environment: Case::guest("env | sort");
     limits: Case::guest_bash("ulimit -a; ulimit -Ha");
     directory_removed: Case::home("mkdir gone; cd gone; rmdir ../gone; $AF sh -c '/bin/pwd; ls -a; touch x; echo $?; cd ..; /bin/pwd' 2>/dev/null; echo $?; mkdir ../gone; $AF sh -c '/bin/pwd; ls -a; echo $?; cd ../gone && /bin/pwd' 2>/dev/null; rmdir ../gone; mkdir -p ../a/b; cd ../a/b; rm -r ../../a; $AF sh -c '/bin/pwd; cd ../..; /bin/pwd' 2>/dev/null; echo $?");
-    /// At home the process is where the guest is, from its first directory on, and makes files as the guest would.
+    /// The deputy's working directory and umask follow the guest's from the start.
     directory_and_umask_at_home: Case::home("export d=$PWD; mkfifo at go; mkdir -p a/b c; ln -s a/b l; echo 'echo $$ > $d/at; read x < $d/go' > next; $AF sh -c '. $d/next; cd a/b; umask 027; . $d/next; cd ../../c; umask 0; . $d/next; cd ../l; . $d/next; (cd -P ..; umask 77; exec sh -c \". $d/next; cd ..; . $d/next\"); . $d/next; cd /nowhere; cd /proc/self/fd; /bin/pwd | tr -d 0-9; cd /sys/devices/system/cpu; /bin/pwd; cd; . $d/next' 2>/dev/null & for i in 1 2 3 4 5 6 7 8; do read p < at; readlink /proc/$p/cwd | sed s,$PWD,.,; grep Umask /proc/$p/status; echo > go; done; wait");
     directory_renamed: Case::home("mkfifo at go; mkdir -p a/b; $AF sh -c 'd=$PWD; cd a/b; echo > ../../at; read x < $d/go; /bin/pwd; echo > $d/at; read x < $d/go; /bin/pwd; cd ..; /bin/pwd; readlink /proc/$$/cwd' & read x < at; mv a/b c; echo > go; read x < at; rmdir c; echo > go; wait");
     ids_of_groups: Case::guest("id; cat /proc/self/loginuid >/dev/null 2>&1; grep -E '^(Uid|Gid|Groups):' /proc/self/status");
@@ -16,10 +17,10 @@ user_cases! {
 cases! {
     umask: Case::home("umask 027; $AF sh -c 'umask; touch f; mkdir d'; umask 0; $AF sh -c 'umask; touch g; mkdir e'");
     directory: Case::home("mkdir -p a/b; cd a/b; $AF sh -c 'pwd; /bin/pwd; cd ..; /bin/pwd; touch here'");
-    /// The agent comes first, for the same reason as below.
+    /// Start the agent first, because it could not raise the lowered hard limits.
     limits_changed: Case::home_bash("$AF true; ulimit -n 100; ulimit -S -s 4096; ulimit -c unlimited; ulimit -f 1000; ulimit -t 100; $AF bash -c 'ulimit -a; ulimit -Ha'");
     few_descriptors: Case::home_bash("ulimit -S -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
-    /// An agent cannot be started under this limit, which it could not get rid of.
+    /// Start the agent first: it cannot start under this hard limit, nor raise it.
     few_descriptors_for_good: Case::home_bash("$AF true; ulimit -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
     nohup: Case::home("$AF nohup sh -c 'kill -HUP $$; echo alive' 2>/dev/null; trap '' INT QUIT; $AF sh -c 'kill -INT $$; kill -QUIT $$; echo alive too'");
     ignored_signals: Case::home("trap '' USR1 TERM; $AF sh -c 'grep SigIgn /proc/self/status; kill $$; kill -USR1 $$; echo alive'");
@@ -36,9 +37,10 @@ cases! {
     not_executable: Case::home("echo true > f; $AF ./f 2>/dev/null; echo $?; mkdir d; $AF ./d 2>/dev/null; echo $?");
     script: Case::home("printf '#!/bin/sh -e\\necho $0 $1; false; echo no' > s; chmod +x s; $AF ./s arg; echo $?; PATH=$PWD:$PATH; $AF s arg; echo $?");
     script_without_line: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; $AF sh -c './s arg'; echo $?");
-    /// Jobs get the very pids that a guest's threads have. In a pid namespace of its own this user can choose them.
+    /// Jobs get pids that collide with a guest's thread IDs. A private pid namespace lets the test choose
+    /// them.
     beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\n${AF:+${AF%% run*} agent stop}\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
-    /// The job asks for another program in place of the first, whose guest is just about to end.
+    /// The job retries with another program while the guest of its failed `execve` is still exiting.
     script_without_line_itself: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq $((10 * SCALE))); do $AF ./s $i || echo $?; done");
     script_interpreter_missing: Case::home("printf '#!/no/such\\n' > s; chmod +x s; $AF sh -c './s; echo $?' 2>&1; $AF sh -c 'exec ./s' 2>/dev/null; echo $?");
     null_input: Case::home("$AF cat < /dev/null; echo $?; $AF sh -c '[ -c /dev/stdin ] && stat -L -c %F /dev/stdin' < /dev/null");
@@ -55,13 +57,14 @@ cases! {
     shared_output_append: Case::home("for i in 1 2 3 4; do (for j in 1 2 3 4 5 6 7 8 9 10; do echo $i-$j; done >> f) & $AF sh -c 'for j in 1 2 3 4 5 6 7 8 9 10; do echo g'$i'-$j; done' >> f & done; wait; wc -l < f; sort f | md5sum").volatile("f");
     read_write_input: Case::home("$AF sh -c 'read a; echo new >&0; echo $a' 0<> f; cat f").setup("printf 'line1\nline2\nline3\n' > f");
     output_to_pipe_of_home: Case::home("$AF seq 1 100000 | md5sum; seq 1 100000 | $AF md5sum; $AF seq 1 1000 | $AF sort -rn | $AF head -n 3");
-    /// Jobs that begin while others do: what comes for a deputy as it becomes one is not lost.
+    /// With jobs starting concurrently, messages that arrive for a deputy during its startup are not lost.
     pipes_one_after_the_other: Case::home("for i in $(seq $((10 * SCALE))); do $AF seq 1 1000 | $AF sort -rn | $AF head -n 1; done; for i in $(seq $((10 * SCALE))); do $AF cat < f | $AF wc -c & done; wait").setup("seq 1 100 > f");
     two_to_one: Case::home("$AF sh -c 'echo out; echo err >&2; echo out2' 2>&1 | cat; $AF sh -c 'echo out; echo err >&2; echo out2' > f 2>&1; cat f");
     broken_pipe_at_home: Case::home_bash("$AF yes | head -n 1; echo ${PIPESTATUS[@]}; $AF sh -c 'trap \"\" PIPE; yes 2>&1 >&3 | cut -c1-60 >&2' 3>&1 2>err | head -n 1; cat err");
-    /// When a guest has ended, home's kernel has closed what it had open: its programs can be executed, its locks be had.
+    /// Once a guest has exited, its files are closed at home: programs that it wrote can be executed, and its
+    /// locks are free.
     files_closed_at_the_end: Case::home("for i in $(seq $((10 * SCALE))); do $AF sh -c 'cat /bin/true > prog; chmod +x prog'; ./prog || echo $?; rm prog; $AF flock f true; flock -n f true || echo held; done; echo done").tools(&["flock"]);
-    /// The same while the guest lives: who is told after a file was closed finds it closed.
+    /// A file that a running guest has closed is closed at home before the guest's next message arrives.
     files_closed_before_a_message: Case::home("mkfifo told go; $AF sh -c 'for i in $(seq $((10 * SCALE))); do exec 9> f; flock 9; exec 9>&-; echo > told; read x < go; done' & for i in $(seq $((10 * SCALE))); do read x < told; flock -n f true || echo held; echo > go; done; wait; echo done").tools(&["flock"]);
     fifo_of_home: Case::home("mkfifo p; $AF sh -c 'cat p; echo end' & echo through > p; wait; (cat p > got) & $AF sh -c 'echo back > p'; wait; cat got");
     large_input: Case::home("head -c $((10 * SCALE))M /dev/zero | $AF wc -c; $AF head -c $((6 * SCALE))M /dev/zero | wc -c");

@@ -1,4 +1,5 @@
-//! Programs on a terminal: the same keys typed natively and afield, and screens and modes compared.
+//! Programs on a terminal: the same keys are typed natively and under afield, and screens and modes are
+//! compared.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ sessions! {
     hung_up;
     hung_up_raw;
     tmux;
-    // It reads `/proc` for every thread of the machine, so its time depends on the tests that run beside it.
+    // htop reads `/proc` for every thread on the machine, so its run time depends on concurrent tests.
     #[ignore = "long run"]
     htop;
     threads;
@@ -45,18 +46,18 @@ fn open(mode: Mode, test: &str, session: Session, needs: &[&str]) -> Option<Pair
     Pair::open(mode, test, &session, needs)
 }
 
-/// The foreground is not the shell's: a job has the terminal.
+/// Returns whether a job, not the shell, is the terminal's foreground group.
 fn job_has_terminal(terminal: &Terminal) -> bool {
     terminal.foreground() != Some(terminal.pid())
 }
 
-/// An interactive shell afield, and what it does with its jobs.
+/// Job control in an interactive shell on the node.
 fn bash_jobs(mode: Mode) {
     let Some(pair) = open(mode, "bash_jobs", Session::bash(), &["bash"]) else {
         return;
     };
     pair.line("tty >/dev/null && echo on a $((40+2))", "on a 42\n$");
-    // Stopped, listed, continued in the foreground, ended.
+    // Stop a job, list it, resume it in the foreground and end it.
     pair.line("cat", "$ cat");
     pair.keys("some text\r");
     pair.until("some text\nsome text");
@@ -69,7 +70,7 @@ fn bash_jobs(mode: Mode) {
     pair.keys("\x04");
     pair.line("echo status $?", "status 0\n$");
     pair.line("clear; echo cleared $((1))", "cleared 1\n$");
-    // Interrupted and quit. (A shell ignores the signals until its child has become the program.)
+    // `SIGINT` and `SIGQUIT`. The shell's child ignores them until it has executed the program.
     pair.line("sh -c 'echo up $((1)); exec sleep 1000'", "up 1");
     pair.keys("\x03");
     pair.until("^C\n$");
@@ -78,7 +79,7 @@ fn bash_jobs(mode: Mode) {
     pair.keys("\x1c");
     pair.until("^\\Quit\n$");
     pair.line("echo status $?", "status 131\n$");
-    // A shell function and a loop are jobs too.
+    // Loops and subshells are jobs too.
     pair.line("while :; do sh -c 'echo turn $((1)); exec cat'; done", "turn 1");
     pair.keys("\x03");
     pair.until("^C\n$");
@@ -92,7 +93,7 @@ fn bash_jobs(mode: Mode) {
     pair.until("Killed                  ( echo in $((3)); exec cat )\n$");
     pair.line("echo $(stty -a | tr -d '\\n' | cksum)", "\n$");
     pair.line("clear; echo cleared $((2))", "cleared 2\n$");
-    // A program that handles the keys itself.
+    // A program that handles `SIGINT` itself.
     let program = "trap \"echo got int; exit 4\" INT; echo up $((4)); while :; do sleep 0.05; done";
     pair.line(&format!("sh -c '{program}'; echo status $?"), "up 4");
     pair.keys("\x03");
@@ -110,7 +111,7 @@ fn bash_pipelines(mode: Mode) {
         "sed -u s/x/X/ | sed -u s/z/Z/ | (echo up $((1)) >&2; exec sed -u s/X/Y/)",
         "up 1",
     );
-    // A shell's child ignores the key until it has executed its program: all must have.
+    // A shell's child ignores Ctrl-Z until `execve`, so first check that all stages are running.
     pair.keys("xyz\r");
     pair.until("xyz\nYyZ");
     pair.keys("\x1a");
@@ -133,13 +134,13 @@ fn bash_pipelines(mode: Mode) {
     pair.line("kill %1; wait %1; echo ended $?", "ended 143\n$");
     pair.until_row("$");
     pair.line("clear; jobs; echo cleared $((1))", "cleared 1\n$");
-    // A pipeline whose first part ends by a signal of its own.
+    // A pipeline whose first stage dies of `SIGPIPE`.
     pair.line("yes | head -n 1; echo ${PIPESTATUS[*]}", "141 0\n$");
     pair.line(
         "set -o pipefail; yes | head -n 1; echo status $?",
         "status 141\n$",
     );
-    // Interrupting ends them all.
+    // Ctrl-C ends all stages.
     pair.line(
         "sh -c 'echo > r; exec cat' | sh -c 'until [ -e r ]; do :; done; echo up $((2)); exec cat'",
         "up 2",
@@ -151,7 +152,7 @@ fn bash_pipelines(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// Jobs in the background, which may write but not read, and their end.
+/// Background jobs, which may write to the terminal but not read from it.
 fn bash_background(mode: Mode) {
     let Some(pair) = open(mode, "bash_background", Session::bash(), &["bash"]) else {
         return;
@@ -165,7 +166,7 @@ fn bash_background(mode: Mode) {
     pair.until("to it\nto it");
     pair.keys("\x03");
     pair.until("^C\n$");
-    // The terminal is set so that writing is not allowed either.
+    // With `tostop`, background writes stop the job too.
     pair.line("stty tostop; echo set $((1))", "set 1\n$");
     pair.line(
         "(echo from behind) & until jobs -s | grep -q behind; do :; done; jobs; echo listed $((2))",
@@ -174,7 +175,7 @@ fn bash_background(mode: Mode) {
     pair.line("stty -tostop; fg; echo after $((2))", "from behind\nafter 2\n$");
 
     pair.line("clear; echo cleared $((2))", "cleared 2\n$");
-    // Changing the terminal's modes from behind.
+    // Change the terminal's modes from the background.
     pair.line(
         "stty -echo & until jobs -s | grep -q echo; do :; done; jobs; echo listed $((3))",
         "listed 3\n$",
@@ -183,7 +184,7 @@ fn bash_background(mode: Mode) {
         "kill -KILL %1; until [ -z \"$(jobs -s)\" ]; do :; done; echo gone $((3))",
         "gone 3",
     );
-    // Jobs without numbers.
+    // Disowned and waited-for jobs.
     pair.line(
         "sleep 1000 & disown; jobs; kill $!; echo disowned $((4))",
         "disowned 4\n$",
@@ -191,7 +192,7 @@ fn bash_background(mode: Mode) {
     pair.line("sleep 0.1 & wait $!; echo waited $?", "waited 0\n$");
     pair.line("sh -c 'exit 9' & wait -n; echo waited $?", "waited 9\n$");
     pair.line("clear; echo cleared $((5))", "cleared 5\n$");
-    // Leaving with stopped jobs.
+    // Exit with stopped jobs.
     pair.line("sh -c 'echo up $((8)); kill -STOP $$'", "up 8");
     pair.until("Stopped                 sh -c 'echo up $((8)); kill -STOP $$'\n$");
     pair.line("exit", "There are stopped jobs.");
@@ -200,7 +201,7 @@ fn bash_background(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// A shell at home with jobs that are afield: one of many kinds, `afield run` itself in the background, stopped, resumed.
+/// Job control of `afield run` from a shell at home: foreground, background, stop and resume.
 fn home_shell(mode: Mode) {
     let Some(pair) = open(mode, "home_shell", Session::home_bash(), &["bash"]) else {
         return;
@@ -234,20 +235,20 @@ fn home_shell(mode: Mode) {
     pair.keys("\x03");
     pair.until("^C\n$");
     pair.line("echo status $?", "status 130\n$");
-    // In pipelines with what is native.
+    // Pipelines that mix guests and native processes.
     pair.line("$AF echo through | tr a-z A-Z | $AF sed s/T/D/", "DHROUGH\n$");
     pair.line(
         "$AF sh -c 'echo one; echo two >&2' 2>&1 | cat | $AF sort -r",
         "two\none\n$",
     );
-    // The shell has the terminal again.
+    // The shell regains the terminal from a stopped or killed job.
     pair.line("$AF sh -c 'kill -TSTP $$; echo went on'", "echo went on'\n$");
     pair.line("fg", "went on\n$");
     pair.line(
         "$AF sh -c 'stty -echo -icanon; kill -KILL $$'; echo status $?",
         "status 137\n$",
     );
-    // Those that are not waited for.
+    // Background jobs that exit or are killed.
     pair.line("clear; $AF sleep 0.2 & wait $!; echo waited $?", "waited 0\n$");
     pair.line(
         "$AF sleep 1000 & kill $!; wait $!; echo waited $?",
@@ -280,9 +281,9 @@ fn vim(mode: Mode) {
     pair.until("Stopped ");
     pair.until_row("$");
     pair.line("cat text; fg", "second line\n~");
-    // All of it is drawn: what is drawn for one size and read by a terminal of another may scroll.
+    // Wait for the complete redraw: output for one size may scroll a terminal of another.
     pair.until_that("a status line", |terminal| status_line_is_at(terminal, 22));
-    // It forgets a new size that comes between its last look and its waiting for keys, and drops keys that come with one.
+    // vim misses a resize that arrives just before it blocks, and drops keys that arrive with one.
     pair.until_ready("vim");
     pair.resize(12, 50);
     pair.until_that("a status line", |terminal| status_line_is_at(terminal, 10));
@@ -294,7 +295,7 @@ fn vim(mode: Mode) {
     pair.until("second row");
     pair.keys(":!echo from a $((1+1)) shell\r");
     pair.until("from a 2 shell");
-    // A key that comes before this is asked for changes what is shown at the end.
+    // A key typed before this prompt would change the final screen.
     pair.until("Press ENTER");
     pair.keys("\r");
     pair.until("  1 resized");
@@ -323,7 +324,7 @@ fn less(mode: Mode) {
     pair.until("(END)");
     pair.keys("g");
     pair.until("\n22\n23\n:");
-    // It forgets a signal that comes between its last look and its waiting for keys.
+    // less misses a signal that arrives just before it blocks.
     pair.until_awaited();
     pair.resize(10, 40);
     pair.until("8\n9\n:");
@@ -336,7 +337,7 @@ fn less(mode: Mode) {
     pair.line("fg", "164\n");
     pair.keys("q");
     pair.until_row("$");
-    // Its input is a pipe: keys come from /dev/tty.
+    // With a pipe as input, keys come from /dev/tty.
     pair.line("seq 1 50 | less", "1\n2\n");
     pair.keys("q");
     pair.until_row("$");
@@ -347,13 +348,13 @@ fn less(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// The screen of `top` is full of what differs from run to run: what is compared is what there is without it.
+/// Compares only the layout of `top`, since its numbers vary between runs.
 fn top(mode: Mode) {
     let session = Session::bash().variable("HOME", "/nonexistent").only_layout();
     let Some(pair) = open(mode, "top", session, &["top"]) else {
         return;
     };
-    // Its own layout, colours and all, of processes of which there are none.
+    // Restrict `top` to pid 1, so that its layout and colours are stable.
     pair.line(
         "top -b -n 1 -w 80 -p 1 | sed -n 7p; echo listed $((1))",
         "COMMAND\nlisted 1\n$",
@@ -366,7 +367,7 @@ fn top(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// Every mode by `stty`, and back.
+/// Sets and restores each terminal mode with `stty`.
 fn stty(mode: Mode) {
     let Some(pair) = open(mode, "stty", Session::bash(), &["stty"]) else {
         return;
@@ -416,7 +417,7 @@ fn stty(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// A terminal within the terminal.
+/// A nested pseudo-terminal, created by `script`.
 fn script(mode: Mode) {
     let Some(pair) = open(mode, "script", Session::bash(), &["script"]) else {
         return;
@@ -530,9 +531,9 @@ interact_not_used_here
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// Changes of size reach whoever has the foreground, and nobody else.
+/// `SIGWINCH` reaches only the foreground process group.
 fn resized(mode: Mode) {
-    // (A signal that comes just before `pause` would not end it.)
+    // Uses `sigwait`, because `pause` would miss a signal that arrives just before it.
     let watch = "import os, signal\n\
         resized = {signal.SIGWINCH}\n\
         signal.signal(signal.SIGWINCH, lambda *_: None)\n\
@@ -558,7 +559,7 @@ fn resized(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// The terminal goes while a shell with jobs is on it.
+/// The terminal hangs up under a shell with jobs.
 fn hung_up(mode: Mode) {
     let session = Session::bash();
     let Some(pair) = open(mode, "hung_up", session, &["bash"]) else {
@@ -576,7 +577,7 @@ fn hung_up(mode: Mode) {
     pair.hang_up();
 }
 
-/// The terminal goes while a program has it in raw mode.
+/// The terminal hangs up while a program has it in raw mode.
 fn hung_up_raw(mode: Mode) {
     let Some(pair) = open(
         mode,
@@ -592,7 +593,7 @@ fn hung_up_raw(mode: Mode) {
     pair.hang_up();
 }
 
-/// An interactive shell at home, with what sends a command afield in `$AF`.
+/// Starts an interactive shell at home, in which `$AF` runs a command on the node.
 fn shell(arena: &Arena) -> Terminal {
     let mut job = Job::new(Duration::from_secs(60));
     job.arguments = ["bash", "--norc", "--noprofile", "-i"].map(Into::into).into();
@@ -606,7 +607,7 @@ fn shell(arena: &Arena) -> Terminal {
     terminal
 }
 
-/// The job ends, and the terminal has the modes that the shell has noted in `before`.
+/// Waits for the job to fail, and checks that the terminal modes match those saved in the file `before`.
 fn until_given_back(terminal: &Terminal) {
     terminal.until("afield: ");
     terminal.keys("echo status $?; stty -a > after; cmp before after && echo same $((2))\r");
@@ -614,7 +615,8 @@ fn until_given_back(terminal: &Terminal) {
     terminal.until("same 2");
 }
 
-/// The node dies while a program has the terminal in raw mode: the user's shell has it back as it was, and goes on.
+/// If the node dies while a program has the terminal in raw mode, the user's shell regains it with the
+/// original modes.
 fn node_killed(mode: Mode) {
     if !need("node_killed", "vim") {
         return;
@@ -625,7 +627,7 @@ fn node_killed(mode: Mode) {
         let terminal = shell(&arena);
         terminal.keys("stty -a > before; echo noted $((1))\r");
         terminal.until("noted 1");
-        // A shell afield, and in it a job in a group of its own.
+        // A shell on the node runs a job in its own process group.
         terminal.keys("$AF bash --norc --noprofile -i\r");
         terminal.until("--noprofile -i\n$ ");
         terminal.keys("vim -u NONE -N -n text\r");
@@ -640,7 +642,7 @@ fn node_killed(mode: Mode) {
         };
         victim.expect("it runs").kill();
         until_given_back(&terminal);
-        // The next job finds all it needs.
+        // The next job works normally.
         terminal.keys("clear; $AF stty size\r");
         terminal.until("24 80");
         terminal.keys("exit\r");
@@ -651,7 +653,8 @@ fn node_killed(mode: Mode) {
     }
 }
 
-/// The same for a program that has begun at home, and was moved when it had changed the modes.
+/// Terminal modes are also restored for a program that set raw mode at home and was then moved to a node that
+/// dies.
 fn moved_before(mode: Mode) {
     if !need("moved_before", "vim") {
         return;
@@ -678,7 +681,7 @@ fn moved_before(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A server of terminals, its client, and what runs in its windows.
+/// The tmux server, its client and the programs in its windows.
 fn tmux(mode: Mode) {
     let session = Session::bash()
         .setup("echo 'echo sized $((8)); until [ \"$(stty size)\" = \"$1\" ]; do sleep 0.05; done; echo resized $((5))' > sized; printf '%s\\n' 'set -g assume-paste-time 0' 'setw -g automatic-rename off' 'set -g status-right \"\"' 'set -g default-command \"env PS1=\\\"$ \\\" bash --norc --noprofile -i\"' > conf")
@@ -692,14 +695,15 @@ fn tmux(mode: Mode) {
         "stty size; tty >/dev/null && echo inside $((1))",
         "23 80\ninside 1\n$",
     );
-    // A second window, and back.
+    // Open a second window and switch back.
     pair.keys("\x02c");
     pair.until("1:env*");
     pair.line("echo window $((2))", "window 2\n$");
     pair.keys("\x02p");
     pair.until("0:env*");
     pair.until("inside 1");
-    // tmux resizes a pane with a delay, and a shell at its prompt would then redraw its line: this one is busy throughout.
+    // tmux resizes a pane with a delay, and a shell at its prompt would then redraw its line, so keep this
+    // one busy.
     pair.line("sh sized '14 60'", "sized 8");
     // Two panes.
     pair.keys("\x02\"");
@@ -716,14 +720,15 @@ fn tmux(mode: Mode) {
         let text = terminal.text();
         text.lines().nth(14).is_some_and(|line| line.starts_with("[0] "))
     });
-    // Detached, and attached again.
+    // Detach and reattach.
     pair.keys("\x02d");
     pair.until("[detached (from session 0)]");
     pair.line(
         "tmux -L t ls -F 'session #S' | cat; tmux -L t list-windows -F '#I'",
         "session 0\n0\n1\n$",
     );
-    // (What a terminal has not taken yet when tmux attaches to it, tmux drops: it comes when all has been, by a key without echo.)
+    // tmux discards unread terminal output when it attaches, so wait for the output and then trigger the
+    // attach with an unechoed key.
     pair.line(
         "stty -echo; clear; echo cleared $((6)); read -rsn1; stty echo; tmux -L t attach",
         "cleared 6",
@@ -737,7 +742,7 @@ fn tmux(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// What it shows differs from run to run; that it draws, takes keys and gives the terminal back does not.
+/// Checks that htop draws, accepts keys and restores the terminal. Its contents vary between runs.
 fn htop(mode: Mode) {
     let session = Session::bash().variable("HTOPRC", "htoprc").only_layout();
     let Some(pair) = open(mode, "htop", session, &["htop"]) else {
@@ -756,7 +761,7 @@ fn htop(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// A program of which one thread reads the terminal while others compute: stopped, continued, interrupted.
+/// Stops and resumes a program in which one thread reads the terminal while another computes.
 fn threads(mode: Mode) {
     let program = r#"
 import os, sys, threading, time
@@ -787,7 +792,7 @@ while True: time.sleep(100)
     pair.until("read TWO");
     pair.keys("\x1a");
     pair.until("Stopped                 python3 p.py\n$");
-    // In the background its reader has it stopped again.
+    // In the background, the reading thread stops the job again with `SIGTTIN`.
     pair.line(
         "clear; bg; until jobs -s | grep -q p.py; do :; done; echo stopped $((3))",
         "stopped 3\n$",

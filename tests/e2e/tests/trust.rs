@@ -1,4 +1,4 @@
-//! Who may compute where: keys, what a node says to homes that it does not know, and what it lets others have.
+//! Trust and admission: keys, refusal of unknown homes, and resource limits.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Welcome};
 
-/// Each test on a node beyond the cable, as root and as an ordinary user.
+/// Generates tests on a TCP node, as root and as an unprivileged user.
 macro_rules! over_the_cable {
     ($($function:ident in $name:ident;)*) => { $(
         mod $name {
@@ -54,15 +54,15 @@ over_the_cable! {
     commands in commands_of_trust;
 }
 
-/// Nobody's key.
+/// A fingerprint that matches no real key.
 const KEY: &str = "SHA256:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// On the node, a command that is there natively.
+/// Runs a shell script on the node.
 fn run(arena: &Arena, script: &str) -> Outcome {
     arena.run(&arena.afield_script(script))
 }
 
-/// A run that cannot be: status 125, and a message with these words.
+/// Asserts that a run failed with status 125 and a message that contains `words`.
 #[track_caller]
 fn refused(outcome: &Outcome, words: &[&str]) {
     outcome.expect_exit(125);
@@ -207,13 +207,13 @@ fn mistaken(arena: &mut Arena) {
 fn counted(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("guests=3 {key} the home\n"));
-    // The shell is the first.
+    // The shell is the first guest.
     let script = "sleep 1000 & sleep 1000 & echo two; (true) || echo refused; kill %1; wait %1; (true) && echo one more; kill %2";
     let outcome = run(arena, script);
     let message = outcome.message();
     assert!(message.contains("at most 3 guests from this home"), "{message}");
     assert!(outcome.output().starts_with("two\n"), "{}", outcome.output());
-    // Counted over jobs, and given back by those that have ended.
+    // The limit applies across jobs, and exited guests release their quota.
     let mut jobs: Vec<_> = (0..3)
         .map(|_| {
             let mut job = arena.start(&arena.afield_script("echo there; exec sleep 1000"));
@@ -240,7 +240,7 @@ fn kill(pid: i32) {
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
 }
 
-/// `HH:MM`, so many hours from now, by the clock that the node is given (UTC).
+/// Returns the time `hours` from now as `HH:MM`, in the node's time zone (UTC).
 fn hour_from_now(hours: u64) -> String {
     let seconds = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -273,7 +273,7 @@ fn cpus(arena: &mut Arena) {
         "nproc; taskset -p ffffffff $$ > /dev/null; nproc; (taskset -p ffffffff $$ > /dev/null; nproc); taskset -c 0-1000 nproc",
     );
     assert_eq!(outcome.output(), "1\n1\n1\n1\n", "{}", outcome.message());
-    // Every CPU is lent to somebody: the next session gets another one.
+    // CPUs are assigned round-robin, so the next session gets a different one.
     let first = run(arena, "taskset -cp $$").output();
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
     let second = run(arena, "taskset -cp $$").output();
@@ -290,7 +290,7 @@ fn memory(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("memory=80M {key}\n"));
     run(arena, "exec perl -e '$x = \"x\" x 20_000_000; sleep 1; exit 9'").expect_exit(9);
-    // Two that are small enough by themselves; the larger one goes.
+    // Each process alone is within the limit; together they exceed it, and the larger is killed.
     let script = "perl -e '$x = \"x\" x 30_000_000; sleep 1000' & perl -e '$x = \"x\" x 20_000_000; sleep 5' & wait %1; echo $?; wait %2; echo $?";
     let outcome = run(arena, script);
     assert_eq!(outcome.output(), "137\n0\n", "{}", outcome.message());
@@ -386,7 +386,7 @@ const EMBEDDED: Mode = Mode {
     user: false,
 };
 
-/// A node on loopback, to which tests can speak themselves.
+/// Starts a node on loopback, to which the test can connect directly.
 fn node_here() -> (Arena, String) {
     let mut arena = Arena::new(EMBEDDED);
     let address = free_address();
@@ -415,7 +415,7 @@ fn refusal(reader: &mut Reader) -> String {
     welcome.refusal.unwrap()
 }
 
-/// A home that is not admitted hears why, whatever it says, and before it says anything.
+/// A home that is not admitted receives the reason, regardless of what it sends.
 #[test]
 fn unknown_home_that_says_something() {
     let (mut arena, address) = node_here();
@@ -461,7 +461,7 @@ fn home_of_another_version() {
     arena.expect_clean();
 }
 
-/// Connections that prove nothing cost little, and do not keep a node from serving when they have gone.
+/// Unauthenticated connections are limited, and the node serves normally once they are closed.
 #[test]
 fn strangers_are_bounded() {
     let (mut arena, address) = node_here();
@@ -471,7 +471,7 @@ fn strangers_are_bounded() {
         let processes = arena.watch().all();
         processes.iter().filter(|process| process.parent == node).count()
     };
-    // Those that are too many are hung up on.
+    // Excess connections are closed.
     let mut open = 0;
     for stranger in &strangers {
         stranger
@@ -492,7 +492,7 @@ fn strangers_are_bounded() {
     arena.expect_clean();
 }
 
-/// A job is not kept waiting for ever by a node that does not finish the handshake.
+/// A job times out if the node never completes the handshake.
 #[test]
 fn key_of_a_node_that_says_nothing() {
     let mut arena = Arena::new(EMBEDDED);

@@ -1,42 +1,43 @@
-//! Writes: what they give, who sees them when, and where their errors come up.
+//! File writes: their results, when they become visible, and where their errors are reported.
 
 use afield_e2e::{Case, cases, rounds, user_cases};
 
 user_cases! {
-    /// A program that is being executed is not written to, nor cut by who opens it to read.
+    /// A running executable cannot be opened for writing, or truncated with `O_RDONLY | O_TRUNC`.
     busy_program: Case::guest("cp /bin/sleep prog; ./prog 1000 & python3 -c 'import os, time\nwhile os.readlink(f\"/proc/{os.sys.argv[1]}/exe\") != os.path.realpath(\"prog\"): time.sleep(0.01)\nfor flags in os.O_RDONLY | os.O_TRUNC, os.O_WRONLY, os.O_RDWR | os.O_TRUNC:\n    try: print(os.open(\"prog\", flags))\n    except OSError as error: print(error)' $!; cmp prog /bin/sleep && echo whole; kill $!; wait; python3 -c 'import os; os.open(\"prog\", os.O_RDONLY | os.O_TRUNC)'; wc -c < prog").tools(&["python3"]);
     writing: Case::program("writing");
-    /// One file, in every way that changes it, at random.
+    /// Applies every kind of modification to one file at random.
     changed_at_random: Case::program("exercise").arguments(&["1", rounds("500", "50000")]).seconds(600);
     changed_at_random_again: Case::program("exercise").arguments(&["2", rounds("500", "50000")]).seconds(600);
-    /// Whoever hears of a write sees it, by whatever way he hears.
+    /// A process that learns of a write, by any channel, sees it.
     told: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do head -c $n /dev/zero >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 5000 100000 3000000 7 70000; do echo $n >&4; read x <&5; stat -c %s f; done; exec 4>&-; wait $!; echo $?; md5sum < f");
-    /// Of what is written in small pieces nobody says anything, nor does the guest ever again: it is seen at home all the same.
+    /// Small buffered writes reach home even if the guest never makes another system call.
     small_pieces: Case::home_bash("$AF python3 -c 'import os\nfor flags in 0, os.O_APPEND:\n    fd = os.open(\"f\", os.O_WRONLY | os.O_CREAT | flags)\n    for i in range(1000): os.write(fd, b\"%05d\" % i)\nwhile True: pass' & until [ \"$(stat -c %s f 2> /dev/null)\" = 10000 ]; do sleep 0.01; done; kill $!; wait $!; echo $?; md5sum < f").tools(&["python3"]);
-    /// Files are copied to and from descriptors that a program has inherited from home.
+    /// `copy_file_range` to and from descriptors inherited from home.
     copied_between_inherited: Case::home_bash("seq 3000 > f; $AF python3 -c 'import os, sys\nf, g = os.open(\"f\", os.O_RDWR), os.open(\"g\", os.O_RDWR | os.O_CREAT)\nfor one, other in (f, 1), (0, g), (0, 1), (f, g), (f, 3), (1, g), (f, 4):\n    try: print(os.copy_file_range(one, other, 5000), os.copy_file_range(one, other, 1 << 20), file=sys.stderr)\n    except OSError as error: print(error, file=sys.stderr)' < f > out 3>> added 4> >(cat > piped; : > ended); $AF cat f f > both; until [ -e ended ]; do sleep 0.01; done; rm ended; md5sum f g out added piped both").tools(&["python3"]);
-    /// A writer of home and a guest append in turn.
+    /// A home process and a guest append alternately.
     appended_by_both: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>>f; while read n; do echo guest $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4 5 6 7 8 9; do echo $n >&4; read x <&5; echo home $n >> f; done; exec 4>&-; wait $!; cat f");
     truncated_by_home: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do printf %05d $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4; do echo $n >&4; read x <&5; : > f; echo $n >&4; read x <&5; od -An -c f; done; rm f; echo 9 >&4; read x <&5; exec 4>&-; wait $!; ls");
-    /// What a guest has written it reads again, by what it has open and by what it opens, and what somebody at home has made of it.
+    /// A guest reads back its own writes and home's later changes, through existing and new descriptors.
     read_again: Case::home_bash(READ_AGAIN).tools(&["python3"]).seconds(60);
-    /// Names are made that there are already, or not, which nobody has asked for.
+    /// Creates names, existing or not, that the node has not looked up before.
     making: Case::home("mkdir -p d x/x x/x/x loop up y/y z ro many; ln -s . loop/loop; ln -s .. up/up; ln -s d l; ln -s x/x far; echo f > file; echo y > y/y/y; ln -s file soft; touch $(seq -f many/%g 2000); for d in . d ro many; do (cd $d; echo o > old0; mkdir old1; ln -s nosuch old2; echo o > old3; mkfifo old4); done; chmod 555 ro; $AF \"$BIN\"/making '' ./ d/ l/ d/../ far/ \"$PWD/d//\" many/ ro/; chmod 755 ro; rm -r many; find . | LC_ALL=C sort").with_program("making").seconds(60);
-    /// What a guest says of a file that it writes is so, for itself and for home.
+    /// Attributes that a guest sets on a file it is writing are visible to itself and at home.
     said_of_files: Case::home_bash(SAID).tools(&["python3"]).seconds(60);
-    /// Its output is whole when it is seen to have ended, however it ends.
+    /// A guest's writes are complete when its exit is observed, however it exits.
     ended: Case::home("for end in 'exit 3' 'kill -9 $$' 'kill -TERM $$' 'exec true'; do $AF sh -c \"for i in 1 2 3 4 5 6 7 8; do head -c 300000 /dev/zero; done >> f; seq 1 2000 >> g; exec 3>>h; echo last >&3; $end\"; echo $?; stat -c %s f g h; done; md5sum f g h");
 }
 
 cases! {
-    /// While a file is open its file system loses its room: some call says so, and what is there is what could be written.
+    /// The file system shrinks under an open file. Some call must report the error, and the file holds the
+    /// data that fit.
     room_vanishes: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
-    /// A file system on which nobody may write any more: the next open fails, what is open still writes.
+    /// After a read-only remount, opening a file for writing fails until the file system is writable again.
     read_only: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
 }
 
-/// A guest gives new files modes, times and owners while it writes them, and looks at them in between; home looks when it hears of it. (When
-/// home reads something, no guest is told.)
+/// A guest sets modes, times and owners on new files while writing them, and both it and home check the
+/// results. (Reads at home do not invalidate a guest's cached atime.)
 const SAID: &str = r#"
 mkfifo to from; cat > guest.py <<'END'
 import os, sys
@@ -72,7 +73,8 @@ done
 cat <&5; exec 4>&-; wait $!; echo $?; rm to from guest.py
 "#;
 
-/// A guest writes to small files that it has made, here and there, and reads them after each change of its own and of home's.
+/// A guest makes scattered writes to new small files, and rereads them after each change by itself or by
+/// home.
 const READ_AGAIN: &str = r#"
 mkfifo to from; cat > guest.py <<'END'
 import os, sys
@@ -110,7 +112,8 @@ done
 exec 4>&-; wait $!; echo $?; rm to from guest.py
 "#;
 
-/// A guest stores into a mapped file and tells of it; home looks at once.
+/// Builds a case in which a guest writes to a mapped file and notifies home through `way`; home then reads
+/// the file immediately.
 fn told_of_a_store(way: &str, hears: &str) -> Case {
     let script = format!(
         "head -c 8200 /dev/zero > mapped; : > log; mkfifo to; got=0; trap 'got=1' USR1; \
@@ -132,9 +135,9 @@ cases! {
     store_told_by_signal: told_of_a_store("signal", "until [ $got = 1 ]; do sleep 0.01; done; got=0");
     store_told_by_msync: told_of_a_store("msync", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
     store_told_by_munmap: told_of_a_store("munmap", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
-    /// More than the bounded window of writes that are under way.
+    /// Dirties more mapped data than fits in the write-behind window.
     much_is_stored: Case::home_bash("mkfifo to from; $AF \"$BIN\"/storing_much < to > from & exec 4>to 5<from; for n in $(seq $((SCALE > 1 ? 3 : 1))); do echo $n >&4; read x <&5; md5sum < much; done; exec 4>&-; wait $!; echo $?; md5sum < much; rm to from").with_program("storing_much");
-    /// Databases whose index of the write-ahead log is a mapped file, with locks.
+    /// SQLite in WAL mode, which uses a mapped index file and locks.
     mapped_database: Case::guest("for i in 1 2 3; do sqlite3 -cmd '.timeout 20000' db 'pragma journal_mode=wal; create table if not exists t (n); insert into t values ('$i'); select count(*) from t'; done; for w in 1 2 3; do (for i in 1 2 3 4 5 6 7 8; do sqlite3 -cmd '.timeout 20000' db \"insert into t values ($i)\"; done) & done; wait; sqlite3 db 'select count(*), sum(n) from t; pragma integrity_check'; rm db*").tools(&["sqlite3"]);
     linked_by_mapping: Case::guest("printf 'int f(void); int main(void) { return f(); }' > a.c; echo 'int f(void) { return 7; }' > b.c; cc -c a.c b.c && for ld in bfd gold lld; do cc -fuse-ld=$ld -o p a.o b.o 2> /dev/null && { ./p; echo $?; }; rm -f p; done; rm *.o").tools(&["cc"]);
     executable_replaced: Case::guest("cp /bin/sleep s; ./s 0.3 & cp /bin/true t; mv t s; wait $!; echo $?; ./s; echo $?; cp -f /bin/false s; ./s; echo $?; rm s");

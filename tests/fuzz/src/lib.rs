@@ -1,22 +1,22 @@
-//! Structure-aware fuzzing as ordinary tests: good messages are damaged as peers damage them, in sequences that follow from a seed.
+//! Structure-aware fuzzing as ordinary tests: valid messages are mutated in a sequence determined by a seed.
 //!
-//! `AFIELD_FUZZ_SECONDS` says how long each target runs (1), `AFIELD_FUZZ_SEED` where it begins. A failure prints the seed and
-//! the input.
+//! `AFIELD_FUZZ_SECONDS` sets how long each target runs (default 1), and `AFIELD_FUZZ_SEED` the seed. A
+//! failure prints the seed and the input.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-/// A random sequence (xorshift).
+/// A xorshift random number generator.
 #[derive(Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The sequence of a seed.
+    /// Creates a generator with the given seed.
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn number(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -24,18 +24,18 @@ impl Random {
         self.0
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.number() % bound as u64) as usize
     }
 
-    /// One of them.
+    /// Returns a random element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
         &of[self.below(of.len())]
     }
 }
 
-/// Values at which code that counts goes wrong.
+/// Boundary values that tend to expose length and overflow bugs.
 const EDGES: [u64; 20] = [
     0,
     1,
@@ -59,7 +59,7 @@ const EDGES: [u64; 20] = [
     u64::MAX,
 ];
 
-/// Damages a message a little.
+/// Applies one to four random mutations to a message.
 pub fn mutate(random: &mut Random, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
     for _ in 0..1 + random.below(4) {
         let length = bytes.len();
@@ -67,7 +67,7 @@ pub fn mutate(random: &mut Random, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
         match random.below(9) {
             0 if length > 0 => bytes[at % length] ^= 1 << random.below(8),
             1 if length > 0 => bytes[at % length] = random.number() as u8,
-            // A number of some width.
+            // Overwrite an integer of random width.
             2 | 3 if length > 0 => {
                 let edge = random.pick(&EDGES).to_le_bytes();
                 let near = (length as u64)
@@ -97,7 +97,7 @@ pub fn mutate(random: &mut Random, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
                 bytes.splice(to..to, piece);
             }
             8 if !others.is_empty() => {
-                // The beginning of one and the end of another.
+                // Splice the start of this message with the end of another.
                 let other = random.pick(others);
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[random.below(other.len() + 1)..]);
@@ -114,10 +114,10 @@ fn setting(name: &str, usual: u64) -> u64 {
         .unwrap_or(usual)
 }
 
-/// Has `target` take damaged messages until the time is over; how many it took.
+/// Feeds mutated messages to `target` until the time limit, and returns their number.
 ///
 /// # Panics
-/// If the target panics: with the seed and the input.
+/// Panics with the seed and the input if the target panics.
 pub fn run(good: &[Vec<u8>], mut target: impl FnMut(&mut Random, &[u8])) -> u64 {
     let seed = setting("AFIELD_FUZZ_SEED", 1);
     let end = Instant::now() + Duration::from_secs(setting("AFIELD_FUZZ_SECONDS", 1));

@@ -1,4 +1,4 @@
-//! Calls between home and node, as a peer may send them: damaged.
+//! Fuzzes the RPC calls between home and node.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -70,7 +70,7 @@ fn spawn() -> Spawn {
     }
 }
 
-/// Messages of calls as both sides send them.
+/// Returns valid RPC messages from both sides, as the seed corpus.
 fn envelopes() -> Vec<Vec<u8>> {
     let arguments = wire::encode(&(spawn(),)).unwrap();
     [
@@ -131,7 +131,7 @@ fn envelopes() -> Vec<Vec<u8>> {
     .collect()
 }
 
-/// A server and a client that hear whatever it is from anybody stay within their bounds.
+/// An RPC server and client stay within their resource limits for any input from any peer.
 #[test]
 fn call_cores() {
     let settings = Settings {
@@ -183,7 +183,7 @@ impl Connection for Nowhere {
     }
 }
 
-/// A node and a home that only look at what they are asked.
+/// Stub `Node` and `Home` implementations that only inspect their arguments.
 #[derive(Default)]
 struct Asked {
     starts: RefCell<Vec<Answer<Result<(), SpawnError>>>>,
@@ -311,7 +311,7 @@ impl Node for Asked {
     }
 
     fn arrive(&self, guest: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), ()> {
-        // What a peer says of a process is looked at before anything is done with it.
+        // An image from a peer is validated before use.
         let outcome = afield_image::Image::decode(&guest.image)
             .map(drop)
             .map_err(|error| error.to_string());
@@ -489,7 +489,7 @@ impl Home for Asked {
     }
 }
 
-/// What one side really sends, then damaged: calls are executed, refused, or the end of the connection.
+/// Mutates real control calls. Each must be executed, be refused or end the connection.
 #[test]
 fn control_calls() {
     use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! Everything that a peer can send, or that a crash can leave behind, damaged.
+//! Fuzzes the decoders of everything that a peer can send or a crash can leave on disk.
 
 use afield_abi::fuse::Attributes;
 use afield_fuzz::run;
@@ -314,7 +314,7 @@ fn messages_of_sockets() {
     ];
     run(&good, |_, bytes| {
         if let Ok((messages, objects)) = message::decode_outgoing(bytes) {
-            // Fields that mean nothing for their kind are not kept.
+            // Decoding drops fields that are unused for their kind, so compare after one round trip.
             let again = message::encode_outgoing(&messages, &objects);
             let (messages, objects) = message::decode_outgoing(&again).unwrap();
             assert_eq!(message::encode_outgoing(&messages, &objects), again);
@@ -378,7 +378,7 @@ fn changes() {
     });
 }
 
-/// What a node's owner, or somebody in his place, has written.
+/// Fuzzes the options and fingerprints of `authorized_homes`.
 #[test]
 fn options_of_homes() {
     let good = [

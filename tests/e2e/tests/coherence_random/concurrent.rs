@@ -1,28 +1,28 @@
-//! Programs that run at the same time and send each other messages, and what they show of registers: parts of a file's contents, a file's
-//! size and mode, names that files are renamed to, names that are made and removed.
+//! Generates concurrent programs that exchange messages, and interprets their results as register accesses.
+//! The registers are ranges of a file, a file's size and mode, rename targets, and the existence of names.
 
 use afield_e2e::Random;
 
 use super::order::{Event, INITIAL};
 
-/// An operation and how its result is understood.
+/// How the result of an operation is interpreted.
 #[derive(Clone, Debug)]
 enum Meaning {
     Send(u64),
     Receive(u64),
-    /// A value for a register, if the result is no error.
+    /// Writes this value to the register, unless the result is an error.
     Write(String, u64),
-    /// A value that is the second word.
+    /// Reads the register; its value is the result's second word.
     Word(String),
-    /// The first two parts of the file of parts.
+    /// Reads the first two 8-byte registers of file `c`.
     Parts,
     Size,
     Mode,
-    /// The removal of a name.
+    /// Unlinks a name, which resets its register.
     Remove(String),
-    /// Whether there is a name.
+    /// Reads whether a name exists.
     Exists(String),
-    /// All names that are there.
+    /// Lists the directory, which reads the existence of every name.
     List,
     Nothing,
 }
@@ -30,7 +30,7 @@ enum Meaning {
 /// Operations of one worker.
 pub type Program = Vec<(String, Step)>;
 
-/// What an operation is for.
+/// The interpretation of one operation's result.
 #[derive(Clone, Debug)]
 pub struct Step(Meaning);
 
@@ -44,7 +44,7 @@ fn name(name: &str) -> String {
     format!("name {name}")
 }
 
-/// What a fresh directory has.
+/// Returns the operations that initialize a fresh directory.
 pub fn setup() -> Vec<String> {
     let parts = format!("put c ={}", "00000000".repeat(PARTS as usize));
     [
@@ -56,7 +56,8 @@ pub fn setup() -> Vec<String> {
     .to_vec()
 }
 
-/// A program for each of so many workers. No message is received before it is sent, if all go on.
+/// Generates a random program for each worker. Every receive is generated after its send, so the programs
+/// cannot deadlock.
 pub fn programs(random: &mut Random, workers: usize, steps: usize) -> Vec<Program> {
     let mut programs: Vec<Program> = (0..workers)
         .map(|_| {
@@ -91,7 +92,7 @@ pub fn programs(random: &mut Random, workers: usize, steps: usize) -> Vec<Progra
         };
         programs[worker].push((step.0, Step(step.1)));
     }
-    // What is left would be found by the next round.
+    // Drain the remaining messages, or the next round would receive them.
     for from in 0..workers {
         for (to, program) in programs.iter_mut().enumerate() {
             for message in &channels[from * workers + to] {
@@ -129,7 +130,7 @@ fn operation(random: &mut Random, value: &mut u64, made: &mut Vec<String>) -> (S
         8 => ("stat s".to_owned(), Meaning::Size),
         9 => {
             *value += 1;
-            // Nine bits, each value once.
+            // A mode has nine bits, and each value may be written only once.
             match *value {
                 1..=0o777 => {
                     let meaning = Meaning::Write("mode".to_owned(), *value);
@@ -164,7 +165,7 @@ fn operation(random: &mut Random, value: &mut u64, made: &mut Vec<String>) -> (S
     }
 }
 
-/// Names that are made in the programs, each once.
+/// Returns the unique names that the programs create.
 pub fn names(programs: &[Program]) -> Vec<String> {
     let lines = programs.iter().flatten();
     lines
@@ -172,7 +173,7 @@ pub fn names(programs: &[Program]) -> Vec<String> {
         .collect()
 }
 
-/// What a result tells.
+/// Converts an operation's result into a history event.
 pub fn event(step: &Step, result: &str, names: &[String]) -> Result<Event, String> {
     let strange = || format!("{result:?} is no result of {step:?}");
     let words: Vec<&str> = result.split(' ').collect();

@@ -1,14 +1,15 @@
-//! Processes at home and guests of two nodes that work on the same files and tell each other: nobody sees anything older than what
-//! he must know of.
+//! Randomized coherence tests. Processes at home and on two nodes work on the same files and exchange
+//! messages; none may see state older than causality allows.
 //!
-//! *In turn*: each operation is told to one worker when the one before has been answered; snapshots do the same natively, and every result must be the
-//! same. *At the same time*: programs with messages between them; what is read must be allowed by the order that messages make.
+//! *Sequential* tests issue one operation at a time, and every result must match that of native reference
+//! workers. *Concurrent* tests run programs with messages between them, and every read must be consistent
+//! with the happens-before order.
 //!
 //! | environment | meaning |
 //! |---|---|
-//! | `AFIELD_COHERENCE_SEED` | only the run with this seed |
-//! | `AFIELD_COHERENCE_RUNS` | so many runs of each test |
-//! | `AFIELD_COHERENCE_MAPS` | also with memory that stays mapped while others change the file |
+//! | `AFIELD_COHERENCE_SEED` | run only this seed |
+//! | `AFIELD_COHERENCE_RUNS` | number of runs per test |
+//! | `AFIELD_COHERENCE_MAPS` | also keep files mapped while others change them |
 
 mod concurrent;
 mod operations;
@@ -22,13 +23,13 @@ use afield_e2e::{Arena, Mode, Place, Random, rounds};
 
 use workers::{Channel, Fleet, Site};
 
-/// Operations of a run.
+/// Number of operations per run.
 const STEPS: usize = 60;
 
-/// Directories that runs use in turn, so that names are used again.
+/// Number of directories that runs cycle through, so that names are reused.
 const DIRECTORIES: u64 = 3;
 
-/// Every way to be told, at home and on both nodes.
+/// Workers that cover every channel type, at home and on both nodes.
 const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Poll),
@@ -38,7 +39,7 @@ const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Socket),
 ];
 
-/// Those who can be sent more than a line.
+/// Workers whose channel can carry multi-line batches.
 const TALKATIVE: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Fifo),
@@ -48,7 +49,7 @@ const TALKATIVE: &[(Site, Channel)] = &[
     (Site::Home, Channel::Poll),
 ];
 
-/// Makes tests of a function that gets an arena with two nodes and how many runs are wanted.
+/// Generates tests from functions that take an arena with two nodes and the seeds to run.
 macro_rules! tests {
     ($($(#[$attribute:meta])* $name:ident: $user:literal, $delay_us:literal, $runs:expr, $function:ident;)*) => { $(
         #[test]
@@ -81,7 +82,7 @@ tests! {
     together_far: false, 1_000, rounds(4, 50), run_together;
 }
 
-/// Seeds of runs.
+/// The seeds for a test's runs.
 struct Runs {
     test: &'static str,
     seeds: Vec<u64>,
@@ -133,7 +134,7 @@ fn take_turns(arena: &Arena, runs: Runs) {
         let mut history = String::new();
         for _ in 0..STEPS {
             let worker = random.below(ALL.len() as u64) as usize;
-            // Some are done by a child that its parent tells.
+            // With `@`, the worker delegates the operation to its child.
             let child = if random.below(4) == 0 { "@" } else { "" };
             let line = format!("{child}{}", operations::operation(&mut random, maps));
             native.workers[worker].tell(&line);
@@ -150,8 +151,8 @@ fn take_turns(arena: &Arena, runs: Runs) {
     native.end();
 }
 
-/// Of two reasons why a rename cannot be, the kernel at home tells a directory's that may not be searched first; a
-/// file system in user space is asked for the old name before (docs/compatibility.md).
+/// Tolerates a known difference in `rename`: natively an unsearchable directory is reported first, but FUSE
+/// looks up the old name first (docs/compatibility.md).
 fn order_of_errors(line: &str, found: &str, expected: &str) -> bool {
     let operation = line.trim_start_matches('@');
     operation.starts_with("rename ") && (found, expected) == ("ENOENT", "EACCES")
@@ -185,7 +186,7 @@ fn run_together(arena: &Arena, runs: Runs) {
         if let Err(why) = outcome {
             runs.fail(seed, &why, &history);
         }
-        // The checker is one that would have found it.
+        // Verify that the checker detects injected stale reads.
         if seed % 8 == 0 {
             for forged in order::forge(&events) {
                 assert!(

@@ -1,4 +1,4 @@
-//! What workers are told to do, chosen at random.
+//! Generates random file operations for workers.
 
 use afield_e2e::Random;
 
@@ -24,7 +24,7 @@ fn data(random: &mut Random) -> String {
     format!("{letter}:{}", number(random, LENGTHS))
 }
 
-/// What a fresh directory has.
+/// Returns the operations that initialize a fresh directory.
 pub fn setup() -> Vec<String> {
     [
         "mkdir p",
@@ -37,9 +37,9 @@ pub fn setup() -> Vec<String> {
     .to_vec()
 }
 
-/// One on memory that is mapped from a file.
+/// Returns a random operation on a file mapping.
 fn mapped(random: &mut Random) -> String {
-    // Few, so that they meet.
+    // Use few slots and files, so that operations collide.
     let slot = random.below(2);
     let file = pick(random, &FILES[..2]);
     let offset = number(random, OFFSETS);
@@ -58,7 +58,7 @@ fn mapped(random: &mut Random) -> String {
     }
 }
 
-/// Any operation; with `maps` also on memory that stays mapped while others change the file.
+/// Returns a random operation. With `maps`, files may stay mapped while others change them.
 pub fn operation(random: &mut Random, maps: bool) -> String {
     if maps && random.below(2) == 0 {
         return mapped(random);

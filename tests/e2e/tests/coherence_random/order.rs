@@ -1,32 +1,32 @@
-//! What may be read: values of registers against the order of events that messages and values themselves make known.
+//! Checks register reads against the happens-before order.
 //!
-//! A process's events follow each other. A message orders what came before it was sent and what comes after it was received; a value
-//! that was read orders the write's effect and what comes after the read. A read may give any value but one that was known to be
-//! overwritten when the read began, or that was written only after it had ended.
+//! The order consists of each process's program order, an edge from each send to its receive, and an edge
+//! from each write to the events after a read of its value. A read may return any value except one known to
+//! be overwritten before the read began, or written only after it ended.
 
 use std::collections::HashMap;
 
-/// Something that happened in a process.
+/// An event in a process's history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A message with this number goes out.
+    /// The message with this number was sent.
     Send(u64),
-    /// It has come.
+    /// The message with this number was received.
     Receive(u64),
-    /// Home has accepted a value for a register.
+    /// This value was successfully written to the register.
     Write(String, u64),
-    /// The register had this value.
+    /// This value was read from the register.
     Read(String, u64),
-    /// An operation that gives several values: each was read at some time within it.
+    /// Several registers were read, each at some time during the operation.
     ReadMany(Vec<(String, u64)>),
-    /// What concerns no register.
+    /// An operation that involves no register.
     Other,
 }
 
-/// What every register has before anybody writes.
+/// The initial value of every register.
 pub const INITIAL: u64 = 0;
 
-/// For each process, how many of its events are known to have had their effect.
+/// A vector clock: for each process, the number of its events known to have taken effect.
 type Clock = Vec<usize>;
 
 /// A write of a register.
@@ -36,7 +36,7 @@ struct Write {
     value: u64,
 }
 
-/// Each process's events, in its order, and what they know at their beginnings.
+/// Each process's events in program order, with the vector clock at the start of each.
 struct History<'a> {
     processes: &'a [Vec<Event>],
     begins: Vec<Vec<Clock>>,
@@ -77,7 +77,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// The one write that a value can come from.
+    /// Returns the write that produced `value`, if it is unique.
     fn source(&self, register: &str, value: u64) -> Option<(usize, usize)> {
         let mut writes = self
             .writes
@@ -90,7 +90,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Events that have to have had their effect before this one ends.
+    /// Returns the events that must take effect before `event` ends.
     fn causes(&self, event: &Event) -> Result<Vec<(usize, usize)>, String> {
         Ok(match event {
             Event::Receive(number) => {
@@ -108,7 +108,7 @@ impl<'a> History<'a> {
         })
     }
 
-    /// Finds out what is known at the beginning of every event.
+    /// Computes the vector clock at the start of every event.
     fn order(&mut self) -> Result<(), String> {
         let mut now: Vec<Clock> = vec![vec![0; self.processes.len()]; self.processes.len()];
         loop {
@@ -117,7 +117,7 @@ impl<'a> History<'a> {
                 while let Some(event) = self.processes[process].get(self.begins[process].len()) {
                     let index = self.begins[process].len();
                     let causes = self.causes(event)?;
-                    // One's own later write cannot be waited for.
+                    // A read of the process's own later write never becomes ready.
                     let ready = |&(other, at): &(usize, usize)| self.begins[other].len() > at;
                     if !causes.iter().all(ready) {
                         break;
@@ -150,12 +150,12 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Whether an event is known to have had its effect before another begins.
+    /// Returns whether an event is known to take effect before `later` begins.
     fn precedes(&self, (process, index): (usize, usize), later: (usize, usize)) -> bool {
         self.begins[later.0][later.1][process] > index
     }
 
-    /// Why a process cannot have read this.
+    /// Returns the reason why `reader` cannot have read `value`, if any.
     fn objection(&self, reader: (usize, usize), register: &str, value: u64) -> Option<String> {
         let none = Vec::new();
         let writes = self.writes.get(register).unwrap_or(&none);
@@ -189,7 +189,7 @@ impl<'a> History<'a> {
     }
 }
 
-/// Says what cannot have been read.
+/// Checks a history and describes the first impossible read.
 pub fn check(processes: &[Vec<Event>]) -> Result<(), String> {
     let mut history = History::new(processes);
     history.order()?;
@@ -212,8 +212,8 @@ pub fn check(processes: &[Vec<Event>]) -> Result<(), String> {
     Ok(())
 }
 
-/// Forges staleness: puts into each read in turn a value that was overwritten before, where there is one, and gives the histories. All of
-/// them are to be objected to.
+/// Returns variants of a history, each with one read replaced by a stale value. The checker must reject them
+/// all.
 pub fn forge(processes: &[Vec<Event>]) -> Vec<Vec<Vec<Event>>> {
     let mut history = History::new(processes);
     if history.order().is_err() {
@@ -224,7 +224,7 @@ pub fn forge(processes: &[Vec<Event>]) -> Vec<Vec<Vec<Event>>> {
         for (index, event) in events.iter().enumerate() {
             let Event::Read(register, _) = event else { continue };
             let writes = history.writes.get(register.as_str()).into_iter().flatten();
-            // Whoever has seen a write sees nothing from before all writes.
+            // A read that follows any write cannot return the initial value.
             let is_known = |write: &Write| history.precedes((write.process, write.index), (process, index));
             if writes.clone().any(is_known) && writes.clone().all(|write| write.value != INITIAL) {
                 let mut copy = processes.to_vec();
@@ -271,7 +271,7 @@ mod tests {
         }
         for value in [0, 1] {
             refused(&[writer.clone(), vec![Receive(5), read(value)]], "overwritten");
-            // Over a third one.
+            // The order is transitive through a third process.
             refused(
                 &[
                     writer.clone(),

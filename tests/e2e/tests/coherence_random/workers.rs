@@ -1,4 +1,4 @@
-//! Processes of `programs/coherence.c` at home and on two nodes, each with a channel over which it is told what to do.
+//! Worker processes (`programs/coherence.c`) at home and on two nodes, each with a command channel.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -11,10 +11,10 @@ use afield_e2e::{Arena, Job, Running};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// For anything that a worker does.
+/// Timeout for a worker's reply.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// Where a worker computes.
+/// Where a worker runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Site {
     Home,
@@ -22,16 +22,16 @@ pub enum Site {
     Tcp,
 }
 
-/// How a worker learns that there is something to do.
+/// How a worker receives commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
-    /// It reads a FIFO.
+    /// The worker reads a FIFO.
     Fifo,
-    /// It polls the FIFO first.
+    /// The worker polls a FIFO before reading it.
     Poll,
-    /// It reads a socket.
+    /// The worker reads a Unix socket.
     Socket,
-    /// It waits for a signal, and reads a file.
+    /// The worker waits for a signal, then reads a file.
     Signal,
 }
 
@@ -46,19 +46,19 @@ impl Channel {
     }
 }
 
-/// A process that does what it is told.
+/// A process that executes file operations on command.
 pub struct Worker {
     pub site: Site,
     pub channel: Channel,
     job: Running,
     to: File,
     from: File,
-    /// What has come and was not taken.
+    /// Reply bytes received but not yet consumed.
     received: Vec<u8>,
 }
 
 impl Worker {
-    /// Tells it to do something.
+    /// Sends one command to the worker.
     pub fn tell(&mut self, line: &str) {
         if self.channel == Channel::Signal {
             let mut bytes = [0; 256];
@@ -71,7 +71,7 @@ impl Worker {
         }
     }
 
-    /// Sends it lines as they are; not for one that waits for signals.
+    /// Sends raw lines to the worker. Not supported with `Channel::Signal`.
     pub fn send(&mut self, lines: &str) {
         self.to
             .write_all(lines.as_bytes())
@@ -83,7 +83,7 @@ impl Worker {
         kill_process(pid, Signal::USR1).expect("it is alive");
     }
 
-    /// What it answers.
+    /// Waits for the worker's next reply line.
     pub fn answer(&mut self) -> String {
         let deadline = Instant::now() + BOUND;
         loop {
@@ -114,13 +114,13 @@ impl Worker {
         }
     }
 
-    /// Tells it to do something, and gives what it answers.
+    /// Sends a command to the worker and returns its reply.
     pub fn ask(&mut self, line: &str) -> String {
         self.tell(line);
         self.answer()
     }
 
-    /// Has it end by itself.
+    /// Asks the worker to exit and waits for it.
     fn end(mut self) {
         match self.channel {
             Channel::Signal => {
@@ -140,10 +140,10 @@ impl Worker {
     }
 }
 
-/// Workers that have a directory in common.
+/// A group of workers that share a directory.
 pub struct Fleet {
     pub workers: Vec<Worker>,
-    /// Where the directories of rounds are.
+    /// Parent of the per-run directories.
     base: PathBuf,
 }
 
@@ -168,7 +168,7 @@ impl Fleet {
         }
     }
 
-    /// Has all go to a fresh directory in which `setup` has been done.
+    /// Moves all workers to a fresh directory and runs the `setup` operations there.
     pub fn begin(&mut self, name: &str, setup: &[String]) {
         for worker in &mut self.workers {
             for line in ["leave", "@leave"] {
@@ -194,7 +194,7 @@ impl Fleet {
             return;
         }
         if fs::remove_dir_all(&path).is_err() {
-            // Somebody has taken rights away.
+            // A worker has removed permissions.
             let mut command = std::process::Command::new("chmod");
             command.args(["-R", "u+rwx"]).arg(&path);
             assert!(command.status().expect("chmod runs").success());
@@ -202,7 +202,7 @@ impl Fleet {
         }
     }
 
-    /// Has all end.
+    /// Stops all workers.
     pub fn end(self) {
         for worker in self.workers {
             worker.end();

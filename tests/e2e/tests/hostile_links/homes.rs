@@ -1,4 +1,4 @@
-//! Homes that do not behave.
+//! Tests a node against misbehaving homes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -48,7 +48,7 @@ fn break_the_links_rules() {
         let raw = Raw::dial(&scene.address, SessionId::default(), &identity).unwrap();
         raw.greet(Greeting::home_new(Limits::default())).unwrap();
         raw.say(&first);
-        // What has come before is not heard again.
+        // A retransmitted piece is ignored.
         raw.say(&first);
         assert!(raw.is_answered(77), "{what}");
         raw.say(&attack);
@@ -62,8 +62,8 @@ fn break_the_links_rules() {
     scene.end();
 }
 
-/// Who knows a session's id has nothing by it: neither with another key, nor without the secret, nor with an attempt that is an
-/// earlier one.
+/// Knowing a session's ID is not enough to resume it: a different key, a wrong secret and an old epoch are
+/// all refused.
 #[test]
 fn come_for_a_session() {
     let mut scene = Scene::new();
@@ -100,7 +100,7 @@ fn come_for_a_session() {
     greeted.unwrap();
     other.expect_end("an epoch that has been");
     assert!(raw.is_answered(2));
-    // A good one takes over, and the one before it is of no more use.
+    // A valid resumption takes over and closes the previous connection.
     let (next, greeted) = resume(&identity, secret, 2);
     greeted.unwrap();
     assert!(next.is_answered(3));
@@ -111,7 +111,7 @@ fn come_for_a_session() {
     assert!(next.is_answered(4));
     drop((raw, next));
     scene.step();
-    // Not known any more when its home has ended it.
+    // The node forgets a session that its home has closed.
     let (last, greeted) = resume(&identity, secret, 3);
     greeted.unwrap();
     last.say(&record(CLOSE, 0, 0, 0, 0));
@@ -122,7 +122,7 @@ fn come_for_a_session() {
     scene.end();
 }
 
-/// A session as homes have them.
+/// Opens a session as a regular home does.
 fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer, Welcome) {
     let raw = Raw::dial(&scene.address, SessionId::default(), identity).unwrap();
     let dial: Dial = Box::new(|_, _| Err(Redial::Never("one connection is enough".to_owned())));
@@ -138,7 +138,7 @@ fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer
     (reader, writer, welcome)
 }
 
-/// Whether a node goes on after it has been told this ahead of being asked.
+/// Returns whether a session survives receiving this prefetch payload.
 fn is_believed(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -> bool {
     let (mut reader, writer, welcome) = session(scene, identity, &hello(11, epoch));
     assert_eq!(welcome.refusal, None);
@@ -172,7 +172,7 @@ fn name(name: &[u8]) -> Question<'_> {
     Question::Name { directory: 77, name }
 }
 
-/// Answers that nobody has asked for yet: what cannot be ends the session, what is only not true does no harm.
+/// Malformed prefetch data ends the session, while well-formed but false data is harmless.
 #[test]
 fn answer_before_they_are_asked() {
     let mut scene = Scene::new();
@@ -182,7 +182,7 @@ fn answer_before_they_are_asked() {
         executes: false,
         directory: false,
     };
-    // Flags: kept in the cache; past the cache.
+    // Open replies with `FOPEN_KEEP_CACHE` and `FOPEN_DIRECT_IO`.
     let [kept, direct] =
         [2u8, 1].map(|flags| [[9, 0, 0, 0, 0, 0, 0, 0], [flags, 0, 0, 0, 0, 0, 0, 0]].concat());
     let (mut listing, mut pieces) = (Vec::new(), Vec::new());
@@ -203,7 +203,7 @@ fn answer_before_they_are_asked() {
         said(name(b".."), Err(libc::ENOENT)),
         said(name(b"a/b"), Err(libc::ENOENT)),
         said(name(b"short"), Ok(b"entry")),
-        // Of a node, but valid for no time.
+        // A positive entry without the required validity period.
         said(name(b"brief"), Ok(&[5; 128])),
         said(name(b"odd"), Err(-1)),
         said(Question::Link { node: 77 }, Ok(b"")),
@@ -217,7 +217,7 @@ fn answer_before_they_are_asked() {
         assert!(!is_believed(&scene, &identity, 1 + at as u64, payload), "{at}");
         scene.step();
     }
-    // A name that is not there: an entry without a node, valid until further notice.
+    // A negative entry: inode ID 0, valid until invalidated.
     let mut absent = [0; 128];
     absent[16..24].copy_from_slice(&FOREVER_SECONDS.to_ne_bytes());
     let many: Vec<u8> = (0..3000)
@@ -231,7 +231,7 @@ fn answer_before_they_are_asked() {
     scene.end();
 }
 
-/// What names another home's incarnation or guests means nothing in this home's session.
+/// A home cannot affect another by using its home ID or its guests' pids.
 #[test]
 fn meddle_with_others() {
     let mut scene = Scene::new();
@@ -247,7 +247,7 @@ fn meddle_with_others() {
     node.hold(pid).unwrap();
     node.signal(pid, vec![9; 128]).unwrap();
     node.kill(pid).unwrap();
-    // Answered when all of that has been heard.
+    // The reply proves that the calls above have been processed.
     let mut guests = node.begin_guests().unwrap();
     let answer = loop {
         let frame = reader.read_frame().unwrap();
@@ -260,7 +260,7 @@ fn meddle_with_others() {
     };
     assert_eq!(answer, [0; 0]);
     scene.step();
-    // An incarnation that is over has nothing to say.
+    // A superseded epoch is refused.
     let (_, _, welcome) = session(&scene, &identity, &hello(8, 5));
     assert_eq!(welcome.refusal, None);
     let (_, _, welcome) = session(&scene, &identity, &hello(8, 4));

@@ -1,5 +1,5 @@
-//! Homes and nodes that have a key that is trusted, and do not behave once the handshake is done: their own session ends with an
-//! error, and others go on.
+//! Homes and nodes with a trusted key that misbehave after the handshake. Their own session ends with an
+//! error, and other sessions are unaffected.
 
 mod homes;
 mod nodes;
@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use afield_e2e::{Arena, Mode, Place, Running, free_address};
 use afield_link::secure::Identity;
 
-/// The machines of these tests share the loopback device.
+/// Homes and nodes in these tests communicate over loopback.
 const EMBEDDED: Mode = Mode {
     place: Place::Embedded,
     user: false,
 };
 
-/// For everything that should come soon.
+/// Timeout for every expected event.
 const BOUND: Duration = Duration::from_secs(20);
 
 fn soon() -> Instant {
     Instant::now() + BOUND
 }
 
-/// A node, and a job of a well-behaved home on it, which must not notice anything.
+/// A node with a well-behaved home's job, which must be unaffected.
 struct Scene {
     arena: Arena,
     address: String,
@@ -48,7 +48,7 @@ impl Scene {
         }
     }
 
-    /// The job goes on.
+    /// Asserts that the well-behaved job still makes progress.
     fn step(&mut self) {
         let step = self.steps;
         self.steps += 1;
@@ -66,7 +66,7 @@ impl Scene {
         self.arena.expect_clean();
     }
 
-    /// A key that the node admits, beside the home's own.
+    /// Creates a key that the node admits in addition to the home's.
     fn admitted(&self) -> Identity {
         let identity = Identity::ephemeral().unwrap();
         let home = self.arena.fingerprint(self.arena.afield(&[]));
@@ -74,7 +74,7 @@ impl Scene {
         identity
     }
 
-    /// The processes of sessions on the node.
+    /// Returns the pids of the node's session processes.
     fn sessions(&self) -> Vec<i32> {
         let node = self.arena.node_pid().unwrap();
         let processes = self.arena.watch().all().into_iter();

@@ -1,4 +1,4 @@
-//! Nodes that do not behave.
+//! Tests a home against misbehaving nodes.
 
 use std::io::{ErrorKind, Read as _};
 use std::net::TcpListener;
@@ -20,7 +20,7 @@ use afield_link::wire::{self, HandleHeader, HandleOp, Welcome};
 use super::raw::{Raw, attacks, whole};
 use super::{BOUND, Scene, soon};
 
-/// A node that home trusts, played by the test.
+/// A mock node that home trusts.
 struct Played {
     listener: TcpListener,
     identity: Identity,
@@ -43,7 +43,8 @@ impl Played {
         }
     }
 
-    /// The next connection for a job, until it has ended: one that has not started when its session ends is tried again a few times.
+    /// Accepts the next connection, or returns `None` once the job has exited. A job whose session ends
+    /// before it starts is retried a few times.
     fn accept(&self, job: &Running) -> Option<Raw> {
         let until = soon();
         let mut socket = loop {
@@ -68,7 +69,7 @@ impl Played {
         Some(Raw::new(SecureStream::new(secured).unwrap()))
     }
 
-    /// Starts a job there.
+    /// Starts a job on the mock node.
     fn job(&self, scene: &Scene) -> Running {
         let run = scene.arena.afield(&["run", "--on", &self.address, "true"]);
         scene.arena.start(&run)
@@ -123,7 +124,7 @@ fn break_the_links_rules() {
     scene.end();
 }
 
-/// A guest of another node means nothing in this node's session.
+/// A node cannot use the descriptors of another node's guest.
 #[test]
 fn meddle_with_others() {
     let scene = Scene::new();
@@ -159,7 +160,7 @@ fn meddle_with_others() {
         let result = i64::from_le_bytes(*reply.payload.first_chunk().unwrap());
         assert!(result < 0, "{result}");
     }
-    // Nor does it keep its own.
+    // Shut down the mock node, which fails its own job.
     drop(played);
     writer.shutdown();
     job.wait().expect_exit(125);

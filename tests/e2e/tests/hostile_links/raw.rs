@@ -1,4 +1,4 @@
-//! Links whose records a test makes itself.
+//! Low-level links on which tests send hand-built records.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 use super::{BOUND, soon};
 
-/// A link whose records this test makes itself.
+/// A TLS connection on which the test sends hand-built link records.
 pub struct Raw {
     pub stream: SecureStream,
 }
@@ -23,7 +23,7 @@ impl Raw {
         Self { stream }
     }
 
-    /// Of a home, to a node.
+    /// Connects to a node as a home.
     pub fn dial(address: &str, session: SessionId, identity: &Identity) -> std::io::Result<Self> {
         let mut socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(BOUND))?;
@@ -33,7 +33,7 @@ impl Raw {
     }
 
     pub fn say(&self, bytes: &[u8]) {
-        // What is said here fits into the socket's buffer; the other side may have heard enough before the end.
+        // The data fits in the socket buffer. Ignore errors, since the peer may disconnect early.
         let mut rest = bytes;
         while let Ok(count @ 1..) = self.stream.write(&[IoSlice::new(rest)]) {
             rest = &rest[count..];
@@ -66,7 +66,7 @@ impl Raw {
         }
     }
 
-    /// The other side answers.
+    /// Sends a ping and returns whether the peer answers it.
     pub fn is_answered(&self, number: u64) -> bool {
         self.say(&record(PING, 0, 0, number, 0));
         loop {
@@ -84,7 +84,7 @@ impl Raw {
         }
     }
 
-    /// Waits until the other side says more than its first frame, by which it has taken ours.
+    /// Waits for the peer's second piece, which shows that it accepted our first frame.
     pub fn expect_more(&self) {
         loop {
             let mut head = [0; HEAD_BYTES];
@@ -98,7 +98,7 @@ impl Raw {
         }
     }
 
-    /// The other side closes the link.
+    /// Asserts that the peer closes the link.
     pub fn expect_end(&self, what: &str) {
         let mut buffer = [0; 4096];
         loop {
@@ -123,7 +123,7 @@ pub const CLOSE: u8 = 5;
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
-/// The head of a record.
+/// Encodes a record header.
 pub fn record(kind: u8, flags: u8, length: u16, number: u64, received: u64) -> Vec<u8> {
     slotted(kind, flags, length, 0, number, received)
 }
@@ -137,27 +137,27 @@ fn slotted(kind: u8, flags: u8, length: u16, slot: u32, number: u64, received: u
     bytes
 }
 
-/// A piece with these bytes.
+/// Encodes a `PIECE` record with this payload.
 fn piece(number: u64, flags: u8, slot: u32, bytes: &[u8]) -> Vec<u8> {
     let mut record = slotted(PIECE, flags, bytes.len() as u16, slot, number, 0);
     record.extend_from_slice(bytes);
     record
 }
 
-/// The beginning of a frame that is to have so many bytes, as far as it is here.
+/// Encodes a frame header that announces `length` bytes, followed by `payload`.
 fn begun(length: u32, payload: &[u8]) -> Vec<u8> {
     let mut head: [u8; HEADER_BYTES] = encode_head(Kind::File, FILE_ID | 1, 0).unwrap();
     head[..4].copy_from_slice(&length.to_le_bytes());
     [&head, payload].concat()
 }
 
-/// A whole frame as a piece.
+/// Encodes a complete frame as a single `PIECE` record.
 pub fn whole(number: u64, kind: Kind, payload: &[u8]) -> Vec<u8> {
     let head = encode_head(kind, 0, payload.len()).unwrap();
     piece(number, FIRST | LAST, 0, &[&head, payload].concat())
 }
 
-/// What no peer may send, when one piece has gone; and what is said about it.
+/// Returns protocol violations to send after the first piece, each with its expected error text.
 pub fn attacks() -> Vec<(&'static str, Vec<u8>)> {
     let both = FIRST | LAST;
     vec![
