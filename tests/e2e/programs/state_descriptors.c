@@ -1,4 +1,4 @@
-// Probes for the rows of crates/abi/src/state/descriptors.rs.
+// Probes for the rows of crates/shared/abi/src/state/descriptors.rs.
 #include "state.h"
 
 #include <linux/io_uring.h>

@@ -1,4 +1,4 @@
-// Probes for the rows of crates/abi/src/state/memory.rs.
+// Probes for the rows of crates/shared/abi/src/state/memory.rs.
 #include "state.h"
 
 #include <dlfcn.h>

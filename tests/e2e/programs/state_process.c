@@ -1,4 +1,4 @@
-// Probes for the rows of crates/abi/src/state/process.rs.
+// Probes for the rows of crates/shared/abi/src/state/process.rs.
 #include "state.h"
 
 #include <asm/ldt.h>

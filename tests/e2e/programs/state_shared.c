@@ -1,4 +1,4 @@
-// Probes for the rows of crates/abi/src/state/shared.rs.
+// Probes for the rows of crates/shared/abi/src/state/shared.rs.
 #include "state.h"
 
 #include <sched.h>

@@ -108,7 +108,7 @@ fn a_process_leaves_its_home_and_comes_back() {
 fn a_program_that_writes_all_the_time_is_moved_while_it_runs() {
     let directory = Directory::new("writing");
     // Shared with the end-to-end tests, whose long run uses new seeds.
-    let program = directory.build("../../../../tests/e2e/programs/rewriting.c");
+    let program = directory.build("../../../../../tests/e2e/programs/rewriting.c");
     let running = Running::start(&directory, Command::new(program).arg("1"));
     running.await_line("ready");
     let moved = running.relocate_ahead(&directory, 3, |_| {});

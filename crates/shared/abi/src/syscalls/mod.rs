@@ -550,7 +550,7 @@ pub fn markdown() -> String {
 
 const MARKDOWN_HEAD: &str = "# System calls
 
-Where each system call of a guest is executed. This page is generated from the table in `crates/abi/src/syscalls` by
+Where each system call of a guest is executed. This page is generated from the table in `crates/shared/abi/src/syscalls` by
 `afield syscalls --markdown`; a test checks that they match.
 
 | class | meaning |
@@ -660,7 +660,7 @@ mod tests {
 
     #[test]
     fn the_published_list_is_the_table() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/syscalls.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/syscalls.md");
         let published = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             published == markdown(),
