@@ -68,12 +68,12 @@ pub enum Command {
     /// List system calls and where each is executed
     Syscalls(Syscalls),
     /// Benchmark afield's overhead
-    Bench(crate::bench::Bench),
+    Bench(afield_bench::Bench),
     /// Run one benchmark workload and print ns per operation
     #[command(hide = true)]
     BenchWork {
         /// The workload
-        work: crate::bench::Name,
+        work: afield_bench::Name,
         /// Echo server port
         port: Option<u16>,
     },

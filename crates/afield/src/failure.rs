@@ -42,9 +42,9 @@ macro_rules! own {
 
 own!(
     crate::config::ConfigError,
-    afield_home::agent::AgentError,
-    afield_home::agent::client::ClientError,
-    afield_home::runtime::RuntimeError,
+    afield_agent::AgentError,
+    afield_proto::client::ClientError,
+    afield_proto::runtime::RuntimeError,
     afield_link::secure::files::FileError,
 );
 

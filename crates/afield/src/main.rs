@@ -8,7 +8,6 @@
 // The test harness provides its own entry point.
 #![cfg_attr(test, allow(dead_code))]
 
-mod bench;
 mod cli;
 mod command;
 mod config;

@@ -1,7 +1,6 @@
 //! All end-to-end tests, one module per family. A single binary is linked only once and schedules all tests
 //! across the CPUs.
 
-mod ahead;
 mod bench;
 mod bootstrap;
 mod circuits;
@@ -33,6 +32,7 @@ mod orphans;
 mod other_cpus;
 mod outages;
 mod partitions;
+mod prefetch;
 mod probes;
 mod programs;
 mod projects;

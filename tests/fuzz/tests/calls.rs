@@ -10,7 +10,7 @@ use afield_link::control::{
     Node, NodeClient, Statistics, dispatch_home, dispatch_node,
 };
 use afield_link::frame::PAYLOAD_BYTES_MAX;
-use afield_link::moving::{self, MailConnection, MovedGuest};
+use afield_link::migration::{self, MailConnection, MovedGuest};
 use afield_link::secure::Fingerprint;
 use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
@@ -281,12 +281,12 @@ impl Node for Asked {
         &self,
         _: u32,
         _: Vec<u32>,
-        _: Answer<Result<SharedDescriptors, moving::Refusal>>,
+        _: Answer<Result<SharedDescriptors, migration::Refusal>>,
     ) -> Result<(), ()> {
         Ok(())
     }
 
-    fn precopy(&self, _: u32, _: Answer<Result<(MovedGuest, u64), moving::Refusal>>) -> Result<(), ()> {
+    fn precopy(&self, _: u32, _: Answer<Result<(MovedGuest, u64), migration::Refusal>>) -> Result<(), ()> {
         Ok(())
     }
 
@@ -294,7 +294,7 @@ impl Node for Asked {
         answer.send(&Ok(())).map_err(|_| ())
     }
 
-    fn depart(&self, _: u32, _: bool, _: Answer<Result<MovedGuest, moving::Refusal>>) -> Result<(), ()> {
+    fn depart(&self, _: u32, _: bool, _: Answer<Result<MovedGuest, migration::Refusal>>) -> Result<(), ()> {
         Ok(())
     }
 

@@ -1,6 +1,8 @@
 //! Fuzzes the decoders of everything that a peer can send or a crash can leave on disk.
 
 use afield_abi::fuse::Attributes;
+use afield_daemon::admission;
+use afield_daemon::journal::Entry;
 use afield_fuzz::run;
 use afield_link::contents::{self, Contents, Told, hash};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
@@ -12,8 +14,6 @@ use afield_link::secure::Fingerprint;
 use afield_link::streams::{self, EVENT, MORE, UNKNOWN, WHOLE, WINDOW_BYTES};
 use afield_link::wire::{self, Buffer, CallHeader, HandleHeader, Hello, MountPoint, Welcome};
 use afield_link::{message, preamble, promotion};
-use afield_node::admission;
-use afield_node::journal::Entry;
 use zerocopy::IntoBytes;
 
 fn hello() -> Hello {

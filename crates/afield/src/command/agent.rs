@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use afield_agent::Options as AgentOptions;
+use afield_agent::migration::vacate::KnownNodes;
 use afield_export::files::prefetch::Generosity;
-use afield_home::agent::client::{self, Stopped};
-use afield_home::agent::vacate::KnownNodes;
-use afield_home::agent::{self, Options as AgentOptions};
-use afield_home::place::Place;
+use afield_proto::client::{self, Stopped};
+use afield_proto::place::Place;
 use serde_json::json;
 use tracing::warn;
 
@@ -28,7 +28,7 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
         settings.log.value.clone().into(),
         "--embedded-fd".into(),
     ]);
-    agent::serve(AgentOptions {
+    afield_agent::serve(AgentOptions {
         runtime: settings.runtime(),
         idle: Duration::from_secs(settings.idle_seconds_max.value),
         grace: Duration::from_secs(settings.grace_seconds.value),

@@ -7,9 +7,9 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use afield_client::{Error, Hub, Line, LineWriter};
-use afield_home::agent::nodes::{self, NodeError};
-use afield_home::place::Place;
+use afield_dial::nodes::{self, NodeError};
 use afield_link::secure::{Fingerprint, Identity};
+use afield_proto::place::Place;
 
 use super::run::agent_arguments;
 use crate::cli::Patience;
@@ -157,7 +157,7 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
         Err(Error::NoAgent { .. }) => {}
         other => return Ok(other?),
     }
-    afield_home::run::start_agent(&runtime, &agent_arguments(options)).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &agent_arguments(options)).map_err(Failure::own)?;
     Hub::connect_in(runtime.path()).map_err(|error| match error {
         Error::NoAgent { .. } => {
             Failure::own("the running agent is a different version: stop it with `afield agent stop`")

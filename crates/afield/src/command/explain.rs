@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use afield_home::agent::client;
-use afield_home::agent::explain::Explained;
-use afield_home::agent::trips::{Cause, Count, Line};
+use afield_proto::client;
+use afield_proto::reports::Explained;
+use afield_proto::trips::{Cause, Count, Line};
 use serde_json::json;
 
 use super::links::{bytes, span};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use afield_home::agent::client::{self, Link, Transport};
+use afield_proto::client;
+use afield_proto::reports::{Link, Transport};
 use serde_json::json;
 
 use super::output;

@@ -12,7 +12,6 @@ use super::coordination::{self, Authority, limit, shown, table};
 use super::output;
 use crate::cli::MailCommand;
 use crate::failure::Failure;
-use crate::sys::process;
 
 /// Runs an `afield mail` subcommand.
 pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failure> {
@@ -136,7 +135,7 @@ fn process(
         .map_err(|error| coordination::not_started(&command, &error))?;
     let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
     // A command need not read its message.
-    process::ignore_broken_pipes();
+    afield_home_sys::signals::ignore_broken_pipes();
     let answer = std::thread::scope(|scope| {
         scope.spawn(move || stdin.map(|mut stdin| stdin.write_all(&message.body)));
         let mut answer = Vec::new();

@@ -5,9 +5,9 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-use afield_home::agent::client::{self, Process};
-use afield_home::agent::migration::Progress;
-use afield_home::place::Place;
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::reports::{Process, Progress};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
@@ -30,7 +30,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
     };
     // Processes not started by afield can be moved too, so no agent may be running yet.
     let runtime = settings.runtime();
-    afield_home::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
     let node = place.as_ref().map(|_| settings.on.value.as_str());
     let pids = match choice.tree || choice.job {
         false => vec![choice.pid],

@@ -2,7 +2,7 @@
 
 mod agent;
 mod apparmor;
-mod binders;
+mod bench;
 mod coordination;
 mod explain;
 mod key;
@@ -17,6 +17,7 @@ mod nodes;
 mod programs;
 mod ps;
 mod queue;
+mod registries;
 mod run;
 mod setup;
 mod syscalls;
@@ -26,8 +27,8 @@ mod trust;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use afield_home::run::stand_in;
-use afield_home::spread::{order, returned};
+use afield_deputy::run::stand_in;
+use afield_supervisor::{order, returned};
 use clap::Parser;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -35,7 +36,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::cli::{AgentCommand, Cli, Command, ConfigCommand, NodeCommand};
 use crate::config::{Options, Settings};
 use crate::failure::{Failure, OWN, plain};
-use crate::{bench, doctor, sys};
+use crate::{doctor, sys};
 use coordination::Authority;
 
 /// Parses the arguments, runs the command and returns the exit code.
@@ -158,17 +159,17 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         }
         Command::Bench(choice) => bench::bench(&choice).map(|()| 0),
         Command::BenchWork { work, port } => {
-            if let Some(ns) = bench::do_work(work, port).map_err(Failure::own)? {
+            if let Some(ns) = afield_bench::do_work(work, port).map_err(Failure::own)? {
                 output(&format!("{ns}\n"))?;
             }
             Ok(0)
         }
         Command::BenchHold { mebibytes, writes } => {
-            bench::hold(mebibytes, writes).map_err(Failure::own)?;
+            afield_bench::hold(mebibytes, writes).map_err(Failure::own)?;
             Ok(0)
         }
         Command::BenchRelay { port } => {
-            bench::relay_to(port).map_err(Failure::own)?;
+            afield_bench::relay_to(port).map_err(Failure::own)?;
             Ok(0)
         }
         Command::BenchMail {
@@ -176,7 +177,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             role,
             polls,
         } => {
-            bench::exchange(&directory, &role, polls).map_err(Failure::own)?;
+            afield_bench::exchange(&directory, &role, polls).map_err(Failure::own)?;
             Ok(0)
         }
         Command::Syscalls(choice) => syscalls::syscalls(&choice),
@@ -186,11 +187,11 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             microseconds,
             rate,
         } => {
-            let line = bench::Line {
+            let line = afield_bench::Line {
                 delay: std::time::Duration::from_micros(microseconds.into()),
                 rate,
             };
-            bench::relay_with_delay(listen, target, line).map_err(Failure::own)?;
+            afield_bench::relay_with_delay(listen, target, line).map_err(Failure::own)?;
             Ok(0)
         }
         Command::Config(choice) => match choice.command {
@@ -226,7 +227,7 @@ fn output(text: &str) -> Result<(), Failure> {
 
 /// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging.
 fn become_daemon(settings: &Settings) -> Result<(), Failure> {
-    sys::process::ignore_broken_pipes();
+    afield_home_sys::signals::ignore_broken_pipes();
     let filter = settings.log_filter().map_err(Failure::own)?;
     let writer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)

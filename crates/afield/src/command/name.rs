@@ -3,9 +3,9 @@
 use afield_client::{Service, Wanted};
 use serde_json::json;
 
-use super::binders::Binders;
 use super::coordination::{self, Authority, limit, table};
 use super::output;
+use super::registries::Binders;
 use crate::cli::NameCommand;
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
@@ -83,7 +83,7 @@ fn by_place(text: &str, options: &Options) -> Result<u32, Failure> {
         .parse()
         .map_err(|_| Failure::own(format!("{text}: write PID or NODE:PID")))?;
     let Some(node) = node else { return Ok(pid) };
-    let processes = afield_home::agent::client::ps(&Settings::load(options)?.runtime())?;
+    let processes = afield_proto::client::ps(&Settings::load(options)?.runtime())?;
     let process = processes.iter().find(|process| process.pid == pid);
     match process.map_or("home", |process| process.node.as_str()) {
         place if place == node => Ok(pid),

@@ -4,12 +4,12 @@ use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
+use afield_daemon::admission::AuthorizedHomes;
+use afield_daemon::bridge::{self, Bridge};
+use afield_daemon::drain::{self, Mark};
+use afield_daemon::{journal, listener, session};
 use afield_link::secure::{Fingerprint, Identity};
-use afield_node::admission::AuthorizedHomes;
-use afield_node::bridge::{self, Bridge};
-use afield_node::drain::{self, Mark};
-use afield_node::store::Policy;
-use afield_node::{daemon, journal, session};
+use afield_store::Policy;
 
 use super::{apparmor, become_daemon, output};
 use crate::config::Settings;
@@ -50,7 +50,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         Failure::own(format!("{directory}: {}", plain(&error)))
     })?;
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let options = daemon::Options {
+    let options = listener::Options {
         name: name.clone(),
         identity,
         authorized_homes: path.clone(),
@@ -59,7 +59,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         keeping: keeping(settings),
         shared: shares.then(|| settings.runtime_dir.value.join("shared")),
     };
-    daemon::listen(listener, &options, |bound| {
+    listener::listen(listener, &options, |bound| {
         let shown = match bound.ip().is_unspecified() {
             true => format!("{name}:{}", bound.port()),
             false => bound.to_string(),

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use afield_abi::arch::native::cpu::Hazard;
-use afield_home::agent::client;
-use afield_home::agent::cpu::Platform;
-use afield_home::agent::load::NodeState;
-use afield_home::place::Place;
-use afield_home::trust::TrustedNodes;
+use afield_dial::trust::TrustedNodes;
 use afield_link::control::{Load, Openness};
 use afield_link::machine;
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::reports::{NodeState, Platform};
 use serde_json::json;
 
 use super::links::{bytes, span};
@@ -32,7 +31,8 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
                 .timeout
                 .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
             let runtime = settings.runtime();
-            afield_home::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
+            afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options))
+                .map_err(Failure::own)?;
             client::nodes(&runtime, places, time_max)?
         }
     };

@@ -1,6 +1,7 @@
 //! `afield explain` without a pid: shows the recorded resource usage by which `run --spread` places programs.
 
-use afield_home::spread::{Known, Pins, known};
+use afield_sched::{Known, Pins};
+use afield_supervisor::known;
 use serde_json::json;
 
 use super::links::{bytes, span};

@@ -2,8 +2,9 @@
 
 use std::io::IsTerminal;
 
-use afield_home::agent::client::{self, Process, State};
-use afield_home::agent::trips::{Cause, Count};
+use afield_proto::client;
+use afield_proto::reports::{Process, State};
+use afield_proto::trips::{Cause, Count};
 use serde_json::json;
 
 use super::agent::{clock, since};

@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 
-use afield_home::agent::client;
-use afield_home::agent::queue::{Change, Position, Queued, Turn, Wish};
-use afield_home::place::Place;
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::queue::{Change, Position, Queued, Turn, Wish};
 use serde_json::json;
 
 use super::agent::{clock, since};
@@ -84,7 +84,7 @@ pub fn await_turn(
         }
     };
     let runtime = settings.runtime();
-    afield_home::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
     let wish = Wish {
         priority,

@@ -4,9 +4,10 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 
-use afield_home::place::Place;
-use afield_home::run::{Instead, Job};
-use afield_home::spread::{self, BegunHere, Program, Spread, SpreadError};
+use afield_deputy::run::{Instead, Job};
+use afield_proto::place::Place;
+use afield_sched::Program;
+use afield_supervisor::{BegunHere, Spread, SpreadError};
 
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, OWN, plain};
@@ -18,7 +19,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
     let settings = Settings::load(options)?;
     let agent_arguments = agent_arguments(options);
     if settings.portable.value {
-        let (name, value) = afield_home::agent::cpu::PORTABLE;
+        let (name, value) = afield_agent::migration::cpu::PORTABLE;
         sys::process::set_variable(name, value);
     }
     if settings.spread.value {
@@ -56,7 +57,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
     };
     loop {
         // If no supervisor can be started, for example below another supervisor, retry and start on the node.
-        match afield_home::run::run(&job) {
+        match afield_deputy::run::run(&job) {
             Instead::Here(lost) => {
                 let words: Vec<&[u8]> = job.command.iter().map(|word| word.as_bytes()).collect();
                 let begun_here = BegunHere {
@@ -69,7 +70,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
                     agent_arguments: agent_arguments.clone(),
                     ..supervised(nodes, &settings)
                 };
-                let _ = spread::run(supervised, || execute(&job.command));
+                let _ = afield_supervisor::run(supervised, || execute(&job.command));
                 job.may_begin_here = false;
             }
             Instead::Below { place, place_name } => {
@@ -80,9 +81,9 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
                     verbose: false,
                     ..supervised(nodes, &settings)
                 };
-                let _ = spread::supervise(supervised, |parent| {
+                let _ = afield_supervisor::supervise(supervised, |parent| {
                     let parent = Some(parent);
-                    afield_home::run::run(&Job {
+                    afield_deputy::run::run(&Job {
                         parent,
                         ..job.clone()
                     });
@@ -99,7 +100,7 @@ fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsStri
         agent_arguments,
         ..supervised(settings.spread_nodes()?, settings)
     };
-    match spread::run(supervised, || execute(command)) {
+    match afield_supervisor::run(supervised, || execute(command)) {
         // The existing supervisor of this process also places the command's children.
         Err(SpreadError::Supervised) => Err(natively(command)),
         Err(error) => Err(Failure::own(error)),

@@ -2,17 +2,17 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
-use afield_home::agent::nodes;
-use afield_home::place::is_address;
-use afield_home::trust::{self, TrustedNode, TrustedNodes};
+use afield_daemon::admission::{self, AuthorizedHomes};
+use afield_dial::nodes;
+use afield_dial::trust::{self, TrustedNode, TrustedNodes};
 use afield_link::secure::Fingerprint;
-use afield_node::admission::{self, AuthorizedHomes};
+use afield_proto::place::is_address;
 use serde_json::json;
 
 use super::output;
 use crate::cli::{Trust, TrustCommand};
 use crate::config::Settings;
-use crate::config::way::Way;
+use crate::config::access::Way;
 use crate::failure::{Failure, plain};
 
 /// Runs an `afield trust` subcommand.

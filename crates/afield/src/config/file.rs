@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use afield_home::place::{is_address, is_ssh};
+use afield_proto::place::{is_address, is_ssh};
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use super::way::{IDLE_SECONDS, Way};
+use super::access::{IDLE_SECONDS, Way};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
 
 /// Maximum number of node instances that one launch command may provide.
@@ -234,7 +234,7 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
             "`{word}` is not a log level: error, warn, info, debug, trace or off, optionally per module (`afield_link=debug`)"
         ));
     }
-    let filter = parts.join(",").parse();
+    let filter = parts.join(",").parse().map(super::log_aliases::expand);
     filter
         .map_err(|error: tracing_subscriber::filter::ParseError| format!("`{text}` is not a filter: {error}"))
 }

@@ -3,25 +3,27 @@
 //!
 //! Every value records its source, for `afield config show`.
 
+pub mod access;
 mod environment;
 mod file;
-pub mod way;
+mod log_aliases;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
-use afield_home::place::{Place, is_address, is_ssh};
-use afield_home::runtime::RuntimeDir;
-use afield_home::spread::Pins;
-use afield_home::trust::TrustedNodes;
+use afield_dial::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
-use environment::{choose, default_path, folder, folder_in, grace, log, names, number, readers, text, truth};
-use file::with_line;
+use afield_proto::place::{Place, is_address, is_ssh};
+use afield_proto::runtime::RuntimeDir;
+use afield_sched::Pins;
 use thiserror::Error;
 use tracing_subscriber::filter::Targets;
-use way::Way;
+
+use access::Way;
+use environment::{choose, default_path, folder, folder_in, grace, log, names, number, readers, text, truth};
+use file::with_line;
 
 /// Built-in target names that cannot be used as node names.
 pub const RESERVED_NAMES: [&str; 2] = ["embedded", "home"];

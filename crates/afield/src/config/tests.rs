@@ -1,6 +1,7 @@
-use super::*;
-use afield_home::trust::TrustedNode;
+use afield_dial::trust::TrustedNode;
 use afield_link::secure::Fingerprint;
+
+use super::*;
 
 struct Temporary(PathBuf);
 
@@ -102,7 +103,7 @@ fn nodes_are_found_by_name_if_they_are_trusted() {
             address: address.to_owned(),
             key: key(number),
         };
-        afield_home::trust::add(&folder.join("afield/trusted_nodes"), &node).unwrap();
+        afield_dial::trust::add(&folder.join("afield/trusted_nodes"), &node).unwrap();
     }
     let on = |name: &str| {
         let options = Options {

@@ -9,12 +9,12 @@ use std::path::Path;
 
 use afield_abi::filter::{FilterOptions, build};
 use afield_abi::syscalls::nr;
+use afield_daemon::admission::AuthorizedHomes;
+use afield_daemon::obstacles::Prevents;
+use afield_dial::trust::TrustedNodes;
 use afield_export::coherence::mounts;
-use afield_home::runtime::RuntimeDir;
-use afield_home::trust::TrustedNodes;
 use afield_link::secure::Identity;
-use afield_node::admission::AuthorizedHomes;
-use afield_node::obstacles::Prevents;
+use afield_proto::runtime::RuntimeDir;
 use rustix::process::{Resource, getrlimit};
 
 use super::{Check, Need, Role};
@@ -25,7 +25,7 @@ use crate::sys::{fuse, namespaces, notify, process, trace};
 /// Names of features that other checks depend on. A failure caused by such a feature starts with its name and
 /// a colon.
 pub const USER_NAMESPACE: &str = "user namespace";
-pub const FUSE_DEVICE: &str = "/dev/fuse";
+const FUSE_DEVICE: &str = "/dev/fuse";
 
 /// Minimum hard `RLIMIT_NOFILE` for a busy agent or node.
 const OPEN_FILES_MIN: u64 = 4096;

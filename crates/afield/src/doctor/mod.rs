@@ -6,12 +6,11 @@ mod checks;
 use std::fmt;
 use std::time::Duration;
 
-use afield_node::obstacles::{self, Obstacle, Prevents};
+use afield_daemon::obstacles::{self, Obstacle, Prevents};
 use serde_json::json;
 
 use crate::config::Settings;
 use crate::sys::process::in_child;
-pub use checks::FUSE_DEVICE;
 
 /// Timeout after which a check counts as failed.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(10);

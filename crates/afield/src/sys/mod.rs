@@ -1,6 +1,5 @@
 //! All unsafe code of this crate: the entry point, and system calls without a safe library wrapper.
 
-pub mod child;
 #[cfg(not(test))]
 mod entry;
 pub mod fuse;

@@ -6,7 +6,6 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::check;
@@ -60,37 +59,6 @@ pub fn adopt_descriptor(number: i32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Makes writes to broken pipes and sockets fail instead of killing the process.
-pub fn ignore_broken_pipes() {
-    // SAFETY: `SIG_IGN` installs no handler.
-    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
-}
-
-static TOLD_TO_END: AtomicBool = AtomicBool::new(false);
-
-/// Makes the first delivery of each of `SIGINT`, `SIGTERM` and `SIGHUP` set a flag instead of terminating the
-/// process. Spawned programs are unaffected.
-pub fn note_ends() {
-    extern "C" fn note(signal: i32) {
-        TOLD_TO_END.store(true, Ordering::Relaxed);
-        // SAFETY: `signal` is async-signal-safe, and `SIG_DFL` installs no handler.
-        unsafe { libc::signal(signal, libc::SIG_DFL) };
-    }
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        // SAFETY: the handler is async-signal-safe.
-        let before = unsafe { libc::signal(signal, note as extern "C" fn(i32) as libc::sighandler_t) };
-        if before == libc::SIG_IGN {
-            // SAFETY: `SIG_IGN` installs no handler.
-            unsafe { libc::signal(signal, libc::SIG_IGN) };
-        }
-    }
-}
-
-/// Returns whether a termination signal has been caught since `note_ends` was called.
-pub fn is_told_to_end() -> bool {
-    TOLD_TO_END.load(Ordering::Relaxed)
-}
-
 /// Forks, returning the child's pid in the parent and `None` in the child. Fails in a multithreaded process.
 pub fn fork() -> io::Result<Option<i32>> {
     refuse_threads()?;
@@ -102,7 +70,7 @@ pub fn fork() -> io::Result<Option<i32>> {
 ///
 /// # Safety
 /// The process must be single-threaded.
-pub unsafe fn fork_alone() -> io::Result<Option<i32>> {
+unsafe fn fork_alone() -> io::Result<Option<i32>> {
     // SAFETY: the process is single-threaded, so the child gets a consistent copy of its state.
     let pid = check(unsafe { libc::fork() })?;
     Ok((pid != 0).then_some(pid as i32))
@@ -150,13 +118,6 @@ pub fn kill(pid: i32) {
 pub fn parent() -> i64 {
     // SAFETY: the call takes no arguments.
     unsafe { libc::syscall(libc::SYS_getppid) }
-}
-
-/// Calls times(2), which a guest always forwards to home because it reports the CPU time of the process and
-/// its children.
-pub fn ask_times() {
-    // SAFETY: the kernel writes nothing if the buffer is null.
-    unsafe { libc::times(std::ptr::null_mut()) };
 }
 
 /// Opens a pidfd for a process.

@@ -1,25 +1,608 @@
-//! Home's side of afield: provides the kernel services for processes whose user mode runs on another machine.
+//! The agent: one daemon per user at home.
 //!
-//! * [`run`]: implements `afield run`, which describes the job to the agent and then becomes its root
-//!   *deputy*.
-//! * [`agent`]: the per-user daemon that owns the links to nodes, serves files, and relays messages between
-//!   links and deputies.
-//! * [`deputy`]: the process that represents a guest: it executes its system calls, holds its descriptors,
-//!   receives its signals and exits with its status.
-//! * [`runtime`]: the directory through which jobs find the agent.
-//! * [`spread`]: runs a job at home and distributes its programs to nodes with free capacity.
-//! * [`trust`]: the nodes that this home trusts, and their keys.
+//! The main thread decides when the agent exits. It also starts embedded nodes, because a node dies with the
+//! thread that started it. One thread accepts clients, and each session has its own threads ([`session`]).
 
-pub mod agent;
-mod channel;
-pub mod deputy;
-mod messages;
-pub mod place;
-mod proc;
-mod ptrace_scope;
-pub mod run;
-pub mod runtime;
-pub mod spread;
-mod starts;
-mod sys;
-pub mod trust;
+mod connect;
+mod coordination;
+mod files;
+mod listener;
+pub mod migration;
+mod placement;
+mod process;
+mod session;
+mod stats;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Child;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use afield_dial::incarnation::Incarnation;
+use afield_dial::login::waiters::{Logins, Requester, Turn};
+use afield_dial::login::{self, Copying, Login};
+use afield_dial::nodes::{self, Connection, EmbeddedLink, NodeError};
+use afield_dial::pending_sessions::Makings;
+use afield_export::coherence::Coherence;
+use afield_export::files::prefetch::Generosity;
+use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::{daemon, interrupt, signals};
+use afield_link::secure::Identity;
+use afield_link::stream::{LinkError, Socket};
+use afield_proto::messages::WORLDS_MAX;
+use afield_proto::place::Place;
+use afield_proto::runtime::{RuntimeDir, RuntimeError};
+use afield_proto::runtime_lock::Presence;
+use afield_sched::Pins;
+use thiserror::Error;
+
+use connect::instances::Instances;
+use coordination::{Holdings, Journal, Service};
+use migration::vacate::KnownNodes;
+use migration::{cpu, returned};
+use placement::{queue, spread};
+use session::{Embedded, Session, SessionError, event_loop};
+
+/// Configuration of the agent.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// The runtime directory in which clients find the agent.
+    pub runtime: RuntimeDir,
+    /// Time without a job after which the agent exits; zero disables the timeout.
+    pub idle: Duration,
+    /// Arguments that run this executable as an embedded node, such as `["node", "--embedded-fd"]`. The
+    /// link's descriptor number is appended.
+    pub node_arguments: Vec<OsString>,
+    /// Number of threads per link that handle requests.
+    pub readers: usize,
+    /// Path of this home's key, which is generated on first use.
+    pub key: PathBuf,
+    /// How long a session waits for a reconnect after losing its connection.
+    pub grace: Duration,
+    /// Whether nodes cache home's files until home invalidates them.
+    pub caches: bool,
+    /// Prefetch policy for nodes on other machines.
+    pub generosity: Generosity,
+    /// Path of the file that records programs' file accesses, for prefetching.
+    pub asked: PathBuf,
+    /// Directory for state that must survive a reboot.
+    pub state: PathBuf,
+    /// Nodes to which guests can migrate when their node shuts down.
+    pub nodes: KnownNodes,
+    /// Path of the file that records programs' resource usage.
+    pub profiles: PathBuf,
+    /// Programs that the user has pinned to home or to nodes.
+    pub pins: Pins,
+}
+
+/// Interval between checks for a removed runtime directory, for which the agent gets no notification.
+const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Minimum open file limit that the agent needs.
+const FILES_MIN: u64 = 256;
+
+/// An error that prevents the agent from starting or continuing.
+#[derive(Debug, Error)]
+pub enum AgentError {
+    /// The runtime directory is unusable.
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    /// Another agent is already running for this user.
+    #[error("an agent is already running in {0}")]
+    Running(String),
+    /// The inherited open file limit is too low and cannot be raised.
+    #[error(
+        "an agent needs {FILES_MIN} open files, but the limit is {0}: start it under a higher limit (`ulimit -n`) first, with `afield run true`"
+    )]
+    Files(u64),
+    /// A system call failed.
+    #[error("{what}: {source}")]
+    Io {
+        /// The operation or resource that failed.
+        what: String,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+}
+
+/// A message to the agent's main thread.
+enum Event {
+    /// Starts an embedded node with this end of its link, and replies with its pid.
+    StartNode(OwnedFd, Sender<io::Result<u32>>),
+    /// Starts a login command, and replies with its pid and connection.
+    StartLogin(Box<Login>, Sender<io::Result<(u32, Copying)>>),
+    /// A session has ended. Carries the pid of its embedded node, if any.
+    SessionOver(Option<u32>),
+    /// Terminates the login command with this pid.
+    EndLogin(u32),
+    /// Shuts down the agent.
+    Stop,
+}
+
+/// Holds the session with one node. The lock is held while the session is being established.
+type Slot = Arc<Mutex<Option<Arc<Session>>>>;
+
+/// Session slots, keyed by node and by index among that node's sessions.
+type Slots = Mutex<HashMap<(Place, u32), Slot>>;
+
+/// The agent's global state.
+struct Agent {
+    options: Options,
+    started_ms: u64,
+    /// All sessions, keyed by node and by index among that node's sessions.
+    slots: Slots,
+    /// Usage of the nodes that are launched by commands.
+    instances: Instances,
+    /// Clients that wait for a login.
+    logins: Logins,
+    events: Sender<Event>,
+    state: Mutex<AgentState>,
+    /// Tracks the files that nodes cache. Created for the first session; `None` if caching is unavailable.
+    coherence: OnceLock<Option<Arc<Coherence>>>,
+    makings: Arc<Makings>,
+    /// Queue of process events for the event log.
+    journal: Arc<Journal>,
+    /// Programs' current use of locks, mailboxes and names.
+    holdings: Arc<Holdings>,
+    /// Jobs queued until capacity is available.
+    waiting: queue::Waiting,
+    /// Number of additions to the file access history when it was last saved.
+    kept_asked: Mutex<u64>,
+    /// Processes that have migrated home.
+    returned: returned::Returned,
+    /// Processes that are currently migrating.
+    movers: migration::in_progress::Movers,
+    faults: cpu::Faults,
+}
+
+/// The agent's frequently changing state.
+#[derive(Default)]
+struct AgentState {
+    /// Number of clients being served.
+    clients: usize,
+    /// Number of jobs being started.
+    starting: usize,
+    /// The last time the agent was in use, in milliseconds since the Unix epoch.
+    used_ms: u64,
+    /// Supervisors of `--spread` jobs, by pid.
+    supervisors: HashMap<u32, Arc<spread::Supervisor>>,
+    /// Maps processes that have migrated home, by pid and [start time](afield_home_sys::proc::start_of), to the pid of
+    /// their supervisor, which is not their ancestor.
+    guarded: HashMap<(u32, u64), u32>,
+    /// Connections of stop requests, held open so that EOF signals the agent's exit.
+    farewells: Vec<UnixStream>,
+}
+
+/// Runs the agent until it is stopped or reaches its idle timeout. The calling process should be
+/// single-threaded; its standard descriptors may be anything. Returns after an orderly shutdown, with the
+/// socket removed.
+pub fn serve(options: Options) -> Result<(), AgentError> {
+    let failed = |source| AgentError::Io {
+        what: "the agent's thread".to_owned(),
+        source,
+    };
+    daemon::out_of_sight(|| serve_here(options)).map_err(failed)?
+}
+
+fn serve_here(options: Options) -> Result<(), AgentError> {
+    let failed = |what: &str| {
+        let what = what.to_owned();
+        move |source| AgentError::Io { what, source }
+    };
+    let runtime = options.runtime.clone();
+    runtime.prepare()?;
+    afield_home_sys::process::frugal_memory();
+    daemon::free_of_its_starter();
+    let files = daemon::files_max();
+    if files < FILES_MIN {
+        return Err(AgentError::Files(files));
+    }
+    let lock_path = runtime.lock();
+    let taken = Presence::take(&runtime).map_err(failed(&lock_path.display().to_string()))?;
+    let Some(presence) = taken else {
+        // Another agent may be starting whose launcher has died. If so, use that agent.
+        if afield_proto::start::await_other(&runtime) {
+            afield_proto::start::report_ready();
+            return Ok(());
+        }
+        return Err(AgentError::Running(runtime.path().display().to_string()));
+    };
+    Incarnation::become_next(runtime.path()).map_err(failed("the file with this home's incarnation"))?;
+    runtime.remove_dumps();
+    runtime
+        .keep_view()
+        .map_err(failed("recording its file system view"))?;
+    let listener = presence
+        .listen()
+        .map_err(failed(&runtime.socket().display().to_string()))?;
+    interrupt::install();
+    let end_signals =
+        signals::only(libc::SIGTERM) | signals::only(libc::SIGINT) | signals::only(libc::SIGHUP);
+    signals::set_blocked(signals::blocked() | end_signals);
+    let (events, received) = mpsc::channel();
+    let agent = Arc::new(Agent {
+        options,
+        started_ms: now_ms(),
+        slots: Mutex::default(),
+        instances: Instances::default(),
+        logins: Logins::default(),
+        events: events.clone(),
+        state: Mutex::new(AgentState {
+            used_ms: now_ms(),
+            ..AgentState::default()
+        }),
+        coherence: OnceLock::new(),
+        makings: Arc::default(),
+        journal: Arc::new(Journal::new().map_err(failed("eventfd"))?),
+        holdings: Arc::default(),
+        waiting: queue::Waiting::default(),
+        kept_asked: Mutex::default(),
+        returned: returned::Returned::default(),
+        movers: migration::in_progress::Movers::default(),
+        faults: cpu::Faults::default(),
+    });
+    agent.start_monitor().map_err(failed("thread"))?;
+    let asked = agent.options.asked.clone();
+    if agent.options.generosity != Generosity::NONE
+        && let Err(error) = afield_export::files::prefetch::recall(&asked)
+    {
+        tracing::warn!("{}: {error}", asked.display());
+    }
+    let coordination =
+        Service::new(&agent, &agent.options.state).map_err(failed("the socket for locks, mail and names"))?;
+    spawn("coordination", move || coordination.serve()).map_err(failed("thread"))?;
+    watch_signals(end_signals, events).map_err(failed("signals"))?;
+    let acceptor = Arc::clone(&agent);
+    spawn("clients", move || acceptor.accept(&listener)).map_err(failed("thread"))?;
+    afield_proto::start::report_ready();
+    tracing::info!(directory = %runtime.path().display(), "agent ready");
+    let (mut nodes, presence) = agent.rule(&received, presence);
+    presence.leave();
+    coordination::remove_sockets(agent.options.runtime.path());
+    // Unblock threads that wait for the main thread to start a process.
+    drop(received);
+    agent.logins.stop();
+    let deadline = Instant::now() + 2 * event_loop::FAREWELL_MAX;
+    agent.makings.end(deadline);
+    let sessions = agent.sessions();
+    for session in &sessions {
+        session.end(&SessionError::Stopped);
+    }
+    // The event loops send the deputies their final messages. These are short, but take time on a busy
+    // machine.
+    while agent.process_count() > 0 && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    for session in &sessions {
+        session.writer.finish();
+    }
+    agent.keep_asked();
+    // Kill the children only now: the final messages to remote nodes may travel over ssh.
+    nodes.values_mut().for_each(end_node);
+    agent
+        .options
+        .runtime
+        .ssh_connections()
+        .iter()
+        .for_each(|path| login::ssh::let_go(path));
+    lock(&agent.state).farewells.clear();
+    runtime.remove_if_of_view();
+    drop(presence);
+    Ok(())
+}
+
+/// Spawns a thread that shuts down the agent when a signal in `set` arrives.
+fn watch_signals(set: signals::Set, events: Sender<Event>) -> io::Result<()> {
+    let descriptor = signals::descriptor(set)?;
+    spawn("signals", move || {
+        use rustix::event::{PollFd, PollFlags, poll};
+        let mut polls = [PollFd::new(&descriptor, PollFlags::IN)];
+        while !matches!(poll(&mut polls, None), Ok(count) if count > 0) {}
+        let _ = events.send(Event::Stop);
+    })
+}
+
+impl Agent {
+    /// Runs the main loop until shutdown. Returns the remaining children (embedded nodes and login commands)
+    /// and the runtime directory lock.
+    fn rule(
+        self: &Arc<Self>,
+        events: &Receiver<Event>,
+        mut presence: Presence,
+    ) -> (HashMap<u32, Child>, Presence) {
+        let mut nodes: HashMap<u32, Child> = HashMap::new();
+        loop {
+            self.stay_reachable(&mut presence);
+            let next_look = self.instances.end_idle(&self.slots);
+            let event = match (self.idle_left(), next_look) {
+                (Some(Duration::ZERO), _) => {
+                    tracing::info!("idle timeout: the agent is exiting");
+                    break;
+                }
+                (left, look) => {
+                    let left = left
+                        .into_iter()
+                        .chain(look)
+                        .fold(REACHABLE_INTERVAL, Duration::min);
+                    events.recv_timeout(left)
+                }
+            };
+            match event {
+                Ok(Event::StartNode(link, answer)) => {
+                    let started = daemon::start_node(&self.options.node_arguments, link).map(|child| {
+                        let pid = child.id();
+                        nodes.insert(pid, child);
+                        pid
+                    });
+                    let _ = answer.send(started);
+                }
+                Ok(Event::StartLogin(login, answer)) => {
+                    let started = login.start().map(|(child, copying)| {
+                        let pid = child.id();
+                        nodes.insert(pid, child);
+                        (pid, copying)
+                    });
+                    let _ = answer.send(started);
+                }
+                Ok(Event::SessionOver(pid)) => {
+                    self.keep_asked();
+                    lock(&self.state).used_ms = now_ms();
+                    if let Some(mut node) = pid.and_then(|pid| nodes.remove(&pid)) {
+                        end_node(&mut node);
+                    }
+                }
+                Ok(Event::EndLogin(pid)) => {
+                    if let Some(mut login) = nodes.remove(&pid) {
+                        end_node(&mut login);
+                    }
+                }
+                Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+        }
+        (nodes, presence)
+    }
+
+    /// Recreates the runtime directory and socket if they were removed, so that clients still find the agent.
+    fn stay_reachable(self: &Arc<Self>, presence: &mut Presence) {
+        let listener = match presence.restore() {
+            Ok(Some(listener)) => listener,
+            Ok(None) => return,
+            Err(error) => return tracing::debug!("the agent's directory: {error}"),
+        };
+        tracing::warn!("the agent's directory was removed and has been recreated");
+        let acceptor = Arc::clone(self);
+        let _ = spawn("clients", move || acceptor.accept(&listener));
+    }
+
+    /// Saves the programs' file access history for the next agent.
+    fn keep_asked(&self) {
+        let mut kept = lock(&self.kept_asked);
+        match afield_export::files::prefetch::keep(&self.options.asked, *kept) {
+            Ok(additions) => *kept = additions,
+            Err(error) => tracing::warn!("{}: {error}", self.options.asked.display()),
+        }
+    }
+
+    /// Returns the time left until the idle timeout, or `None` if there is no timeout.
+    fn idle_left(&self) -> Option<Duration> {
+        let idle = self.options.idle;
+        if idle.is_zero() {
+            return None;
+        }
+        let processes = self.process_count();
+        let mut state = lock(&self.state);
+        let is_starting = state.starting > 0 || self.logins.is_busy();
+        if processes > 0
+            || afield_image::monitor::is_active()
+            || is_starting
+            || self.holdings.in_use.load(Ordering::Relaxed)
+        {
+            state.used_ms = now_ms();
+            // The agent is busy. Check again later; precision is not needed.
+            return Some(idle.clamp(Duration::from_millis(100), Duration::from_secs(2)));
+        }
+        let used = Duration::from_millis(now_ms().saturating_sub(state.used_ms));
+        Some(idle.saturating_sub(used))
+    }
+
+    /// Returns the session with a node, creating it if necessary. Jobs use the session with `world` 0 unless
+    /// their pid is already taken there.
+    ///
+    /// `environment` is the job's and is passed to a login command. `client` receives progress reports for
+    /// slow steps.
+    fn session(
+        self: &Arc<Self>,
+        place: &Place,
+        world: u32,
+        name: &str,
+        environment: &[Vec<u8>],
+        client: Option<Arc<dyn Requester>>,
+    ) -> Result<Arc<Session>, NodeError> {
+        let key = (place.clone(), world.min(WORLDS_MAX - 1));
+        let abandoned = |why| NodeError::Login {
+            node: name.to_owned(),
+            why,
+            asks: false,
+        };
+        let turn = matches!(place, Place::Ssh(_) | Place::Shell(_))
+            .then(|| self.logins.take_turn(key.clone(), client));
+        let turn = turn.transpose().map_err(abandoned)?;
+        let slot = Arc::clone(lock(&self.slots).entry(key).or_default());
+        // Hold the lock while connecting, so that other callers wait for the result.
+        let mut slot = lock(&slot);
+        if let Some(session) = &*slot
+            && !session.is_over()
+        {
+            if session.is_connected() || !session.all_deputies().is_empty() {
+                return Ok(Arc::clone(session));
+            }
+            // The disconnected session has no guests to resume, and a fresh connection shows at once whether
+            // the node is reachable.
+            session.end(&SessionError::Abandoned);
+        }
+        let (connection, embedded, making) = match place {
+            Place::Tcp { address, key } => {
+                let identity = Identity::load_or_make(&self.options.key)?;
+                let reach = nodes::by_address(address, name, Some(*key));
+                let connected = nodes::connect(reach, name, identity, self.options.grace, &self.makings);
+                let (connection, making) = connected?;
+                (connection, None, Some(making))
+            }
+            Place::Ssh(_) | Place::Shell(_) => {
+                let identity = Identity::load_or_make(&self.options.key)?;
+                let waiters = turn.as_ref().map(Turn::waiters).unwrap_or_default();
+                let reach = self.by_login(place, name, environment, identity.fingerprint(), waiters);
+                let connected = nodes::connect(reach, name, identity, self.options.grace, &self.makings);
+                let (connection, making) = connected?;
+                (connection, None, Some(making))
+            }
+            Place::Embedded => {
+                let (connection, embedded) = self.start_embedded(name)?;
+                (connection, Some(embedded), None)
+            }
+        };
+        let session =
+            self.begin_session(connection, name, embedded)
+                .map_err(|source| NodeError::Unreachable {
+                    node: name.to_owned(),
+                    source,
+                })?;
+        *slot = Some(Arc::clone(&session));
+        // In this order, the session is always visible in either `slots` or `makings`.
+        drop(slot);
+        drop(making);
+        turn.iter().try_for_each(Turn::check).map_err(abandoned)?;
+        Ok(session)
+    }
+
+    fn start_embedded(&self, name: &str) -> Result<(Connection, Embedded), NodeError> {
+        let EmbeddedLink {
+            ours,
+            theirs,
+            area,
+            fd_channel,
+        } = nodes::embedded_link().map_err(NodeError::Embedded)?;
+        let (answer, answered) = mpsc::channel();
+        let gone = || NodeError::Embedded(io::Error::other("the agent is shutting down"));
+        self.events
+            .send(Event::StartNode(theirs, answer))
+            .map_err(|_| gone())?;
+        let pid = answered
+            .recv()
+            .map_err(|_| gone())?
+            .map_err(NodeError::Embedded)?;
+        nodes::greet(Socket::Unix(ours), name)
+            .map(|connection| {
+                (
+                    connection,
+                    Embedded {
+                        pid,
+                        area,
+                        fd_channel,
+                    },
+                )
+            })
+            .map_err(|error| {
+                let _ = self.events.send(Event::SessionOver(Some(pid)));
+                match error {
+                    NodeError::Strange {
+                        source: LinkError::Closed | LinkError::Unsendable | LinkError::Io(_),
+                        ..
+                    } => NodeError::EmbeddedEnded {
+                        log: self.options.runtime.log().display().to_string(),
+                    },
+                    error => error,
+                }
+            })
+    }
+
+    /// Returns the service that sends cache invalidations to nodes. Without it, nodes cache nothing.
+    fn coherence(&self) -> Option<&Arc<Coherence>> {
+        let make = || {
+            let made = self.options.caches.then(Coherence::start)?;
+            made.inspect_err(|error| tracing::warn!("file caching on nodes is disabled: {error}"))
+                .ok()
+        };
+        self.coherence.get_or_init(make).as_ref()
+    }
+
+    fn begin_session(
+        self: &Arc<Self>,
+        connection: Connection,
+        name: &str,
+        embedded: Option<Embedded>,
+    ) -> io::Result<Arc<Session>> {
+        tracing::info!(node = name, its_name = connection.welcome.name, "session begins");
+        let session = Arc::new(
+            Session::new(
+                name.to_owned(),
+                self.options.runtime.clone(),
+                connection,
+                embedded,
+                (self.coherence(), self.options.generosity),
+                Arc::clone(&self.journal),
+            )
+            .map_err(io::Error::other)?,
+        );
+        // Cannot fail, because the session is new.
+        let _ = session.agent.set(Arc::downgrade(self));
+        for _ in 0..self.options.readers.max(1) {
+            let reading = Arc::clone(&session);
+            spawn("link", move || {
+                reading.read_link();
+            })?;
+        }
+        let listening = Arc::clone(&session);
+        let events = self.events.clone();
+        spawn("switchboard", move || {
+            listening.listen();
+            tracing::info!(node = listening.name, "session is over");
+            let _ = events.send(Event::SessionOver(listening.embedded_pid));
+        })?;
+        Ok(session)
+    }
+
+    /// Returns the sessions that are live or still have deputies.
+    fn sessions(&self) -> Vec<Arc<Session>> {
+        let slots: Vec<Slot> = lock(&self.slots).values().cloned().collect();
+        slots
+            .iter()
+            // Skip sessions being established. They have nothing to show, and `makings` handles their
+            // shutdown.
+            .filter_map(|slot| slot.try_lock().ok()?.clone())
+            .filter(|session| !session.is_over() || session.deputies.count() > 0)
+            .collect()
+    }
+
+    fn process_count(&self) -> u32 {
+        let count: usize = self
+            .sessions()
+            .iter()
+            .map(|session| session.deputies.count())
+            .sum();
+        count as u32
+    }
+}
+
+/// Kills and reaps a login command or an embedded node, whose sandbox dies with it.
+fn end_node(node: &mut Child) {
+    let _ = node.kill();
+    let _ = node.wait();
+}
+
+/// Returns the current time in milliseconds since the Unix epoch.
+fn now_ms() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |time| time.as_millis() as u64)
+}

@@ -6,10 +6,10 @@
 //!
 //! This crate sees sessions only as clients, and does not depend on agents, deputies or jobs.
 
-#[cfg(test)]
-mod beside;
 pub mod coherence;
 pub mod files;
 pub mod mounts;
 #[cfg(test)]
 mod skip;
+#[cfg(test)]
+mod test_support;

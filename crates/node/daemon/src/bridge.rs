@@ -23,19 +23,19 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use afield_guests::sys::process::{exit_now, place};
+use afield_guests::sys::{clone, signals};
 use afield_link::secure::files::FileError;
 use afield_link::secure::{Fingerprint, Identity};
+use afield_store::Policy;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use thiserror::Error;
 use tracing::{debug, warn};
 
-use crate::daemon::{self, Idle, Options};
+use crate::listener::{self, Idle, Options};
 use crate::session::start;
-use crate::store::Policy;
-use crate::sys::process::{exit_now, place};
-use crate::sys::{clone, signals};
 use crate::{admission, journal, login_scope, logind, shutdown};
 
 /// How long an idle daemon keeps running.
@@ -183,7 +183,7 @@ impl Bridge {
             drop(ready);
             // Close the inherited lock descriptor, which shares the parent's lock.
             let number = std::os::fd::AsRawFd::as_raw_fd(lock) as u32;
-            let _ = crate::sys::process::close_range(number, number);
+            let _ = afield_guests::sys::process::close_range(number, number);
             let told = Cell::new(Some(told));
             let served = self.serve(state, identity, name, grace, &told);
             if let Err(error) = &served {
@@ -247,7 +247,7 @@ impl Bridge {
             }),
             keeping: self.keeping.clone(),
         };
-        daemon::listen(listener, &options, |address| {
+        listener::listen(listener, &options, |address| {
             // If this fails, the waiting bridge finds no port.
             let _ = writeln!(state, "{} {}", address.port(), std::process::id());
             if let Some(ready) = ready.take() {

@@ -1,26 +1,25 @@
 //! Delivers frames from home in link order, each only after the kernel has applied the invalidations that
-//! precede it ([`barrier`](crate::fs::coherent::barrier)).
+//! precede it ([`barrier`](afield_mount::fs::coherent::barrier)).
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
+use afield_intercept::{MemoryTask, calls, circuits};
 use afield_link::control::dispatch_node;
 use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::shared_reader::{Next, Turns};
 use afield_link::stream::{LinkError, Reader, Writer};
-use afield_link::turns::{Next, Turns};
+use afield_mount::fs;
+use afield_mount::fs::coherent::barrier::{Gate, forget_contents, tell_kernel};
+use afield_mount::fs::coherent::notifier::Notices;
 use afield_mount::session::Shared;
 use afield_rpc::endpoint::Endpoint;
+use afield_trace::Order;
 
-use crate::door::{MemoryTask, calls, circuits};
-use crate::fs;
-use crate::fs::coherent::barrier::{Gate, forget_contents, tell_kernel};
-use crate::fs::coherent::notifier::Notices;
 use crate::server::Server;
 use crate::session::{SessionError, start};
-use crate::sys;
-use crate::trace::Order;
 
 /// Number of threads that take turns reading the link.
 const READERS: usize = 3;
@@ -95,7 +94,7 @@ fn start_notifier(shared: &Arc<Shared>, notices: Notices) -> Result<Receiver<()>
     let (telling, numbers) = (Arc::clone(shared), notices.numbers());
     start("notifier", move || {
         let own = Notices::keep_only(&numbers);
-        let _ = apart.send(own.as_ref().err().map(sys::errno));
+        let _ = apart.send(own.as_ref().err().map(afield_guests::sys::errno));
         if let Ok(own) = own {
             telling.files.keep_true(own, &open);
         }

@@ -1,6 +1,6 @@
 //! The node side of afield, which runs the user mode of other machines' processes on this machine's CPUs.
 //!
-//! * [`daemon`]: accepts connections from homes.
+//! * [`listener`]: accepts connections from homes.
 //! * [`admission`]: authorized homes and their resource limits.
 //! * [`bridge`]: connects an ssh login to a daemon.
 //! * `login_scope`: lets a daemon outlive the login that started it.
@@ -14,27 +14,21 @@
 
 pub mod admission;
 pub mod bridge;
-pub mod daemon;
 mod delivery;
 pub mod drain;
-mod holdings;
 mod hub;
 pub mod journal;
+pub mod listener;
 mod load;
 mod login_scope;
 mod logind;
-mod moving;
+mod migration;
 pub mod obstacles;
+mod open_files;
+mod sandbox;
 mod server;
 pub mod session;
 mod shutdown;
 mod spawner;
 mod sys;
 mod titles;
-mod world;
-
-use afield_door as door;
-use afield_guests as guests;
-pub use afield_mount::store;
-use afield_mount::{fs, leases};
-use afield_trace as trace;

@@ -3,6 +3,8 @@
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use afield_guests::Guests;
+use afield_guests::sys::process;
 use afield_link::control::{GuestUse, Load, Openness};
 use afield_link::machine::{self, CpuTimes, Cpus};
 use afield_rpc::Answer;
@@ -10,8 +12,6 @@ use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
 
 use crate::admission::{Limits, Quota, resident_bytes};
-use crate::guests::Guests;
-use crate::sys::process;
 
 /// Maximum age at which the previous CPU time sample is reused as the baseline. The minimum is [`SPAN_MIN`].
 const SPAN_MAX: Duration = Duration::from_secs(5);

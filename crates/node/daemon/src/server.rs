@@ -5,23 +5,22 @@ use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use afield_intercept::{Doors, circuits};
 use afield_link::control::{GuestUse, Load, MailSocket, Node, Statistics};
-use afield_link::moving::{MovedGuest, Refusal};
+use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::secure::Fingerprint;
 use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::wire::{MountPoint, Spawn, SpawnError};
+use afield_mount::fs::handles::Look;
 use afield_rpc::Answer;
+use afield_trace::{Order, Session as _, Tracer};
 use serde::Serialize;
 use tracing::debug;
 
-use crate::door::{Doors, circuits};
-use crate::fs::handles::Look;
 use crate::load::Question;
-use crate::moving::{self, Moves, Step};
+use crate::migration::{self, Moves, Step};
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
-use crate::sys;
-use crate::trace::{self, Order, Session as _, Tracer};
 
 /// The session's implementation of the `Node` RPC interface.
 pub struct Server {
@@ -127,20 +126,20 @@ impl Node for Server {
 
     fn keep_cpu(&self, pid: u32) -> Result<(), SessionError> {
         let resume = Box::new(move |tracer: &mut Tracer| tracer.keep_cpu(pid));
-        self.doors.tracer.give(Order::Do(trace::Task(resume)));
+        self.doors.tracer.give(Order::Do(afield_trace::Task(resume)));
         Ok(())
     }
 
     fn dies(&self, pid: u32) -> Result<(), SessionError> {
         let die = Box::new(move |tracer: &mut Tracer| tracer.dies_here(pid));
-        self.doors.tracer.give(Order::Do(trace::Task(die)));
+        self.doors.tracer.give(Order::Do(afield_trace::Task(die)));
         Ok(())
     }
 
     fn priority(&self, pid: u32, nice: i8) -> Result<(), SessionError> {
         let leader = self.doors.mount.guests.leader_of(pid);
         if let Some(leader) = leader
-            && let Err(error) = sys::process::set_priority(leader, nice)
+            && let Err(error) = afield_guests::sys::process::set_priority(leader, nice)
         {
             // The node's user may not be permitted to lower a nice value.
             debug!("priority of {pid}: {error}");
@@ -171,7 +170,7 @@ impl Node for Server {
 
     fn sharers(&self, pids: Vec<u32>, answer: Answer<Sharers>) -> Result<(), SessionError> {
         self.doors.with_memory(Box::new(move |doors| {
-            if let Err(error) = answer.send(&moving::sharers(&doors.mount.guests, &pids)) {
+            if let Err(error) = answer.send(&migration::sharers(&doors.mount.guests, &pids)) {
                 debug!("notifying home: {error}");
             }
         }));

@@ -24,6 +24,9 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use afield_guests::Guests;
+use afield_intercept::installer::Installer;
+use afield_intercept::{Doors, MemoryTask};
 use afield_link::carrier::{GreetingError, LinkEvent};
 use afield_link::control::{HOME_INTERFACE, HomeClient, NODE_INTERFACE};
 use afield_link::fd_channel::FdChannel;
@@ -32,31 +35,27 @@ use afield_link::secure::{Fingerprint, SecureError};
 use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
 use afield_link::upgrade::Side;
 use afield_link::wire::{self, Hello, Welcome};
+use afield_mount::facts::Facts;
+use afield_mount::fs::connections::Connections;
+use afield_mount::fs::{self, Files};
+use afield_mount::leases::Leases;
 use afield_mount::session::Shared;
 pub use afield_mount::session::start;
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
 use afield_rpc::{BindError, DispatchError};
+use afield_store::Store;
+use afield_trace::{Handle, Order, Orders, Tracer};
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use thiserror::Error;
 use tracing::{debug, warn};
 
 use crate::admission::{self, Limits, Quota};
 use crate::delivery;
-use crate::door::installer::Installer;
-use crate::door::{Doors, MemoryTask};
-use crate::fs::connections::Connections;
-use crate::fs::{self, Files};
-use crate::guests::Guests;
 use crate::journal::{self, JournalError};
-use crate::leases::Leases;
-use crate::moving::Moves;
+use crate::migration::Moves;
+use crate::sandbox::{World, WorldError};
 use crate::server::Server;
 use crate::spawner::{Spawner, Task};
-use crate::store::{self, Store};
-use crate::sys;
-use crate::trace::{Handle, Order, Orders, Tracer};
-use crate::world::{World, WorldError};
-use afield_mount::facts::Facts;
 
 /// Timeout for the home's `Hello` frame.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
@@ -132,7 +131,7 @@ pub struct Terms {
     /// The address at which the home reached this machine.
     pub address: Option<IpAddr>,
     /// Policy for caching the home's file contents on disk.
-    pub keeping: Option<store::Policy>,
+    pub keeping: Option<afield_store::Policy>,
     /// Allocator for buffers in memory shared with a home on this machine.
     pub(crate) leases: Option<Arc<Leases>>,
     /// Channel on which a home on this machine passes socket descriptors.
@@ -175,7 +174,7 @@ fn end_link(writer: &Writer) {
 }
 
 fn serve_until_end(mut reader: Reader, writer: Writer, name: &str, terms: Terms) -> Result<(), SessionError> {
-    sys::signals::block_all()?;
+    afield_guests::sys::signals::block_all()?;
     reader.set_timeout(Some(HANDSHAKE_LIMIT))?;
     let hello = match greet(&mut reader) {
         Ok(hello) => hello,
@@ -225,7 +224,7 @@ fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
             .name("session".to_owned())
             .spawn_scoped(scope, work)?;
         // This thread only waits. On failure the descriptors merely stay visible.
-        let _ = sys::namespaces::keep_only(&[]);
+        let _ = afield_guests::sys::namespaces::keep_only(&[]);
         worker.join().map_err(|_| io::Error::other("it has failed"))
     })
 }
@@ -439,7 +438,7 @@ fn install_through_init(installer: &Installer, world: &World) -> io::Result<()> 
 fn watch_init(tracer: &Arc<Handle>, init: u32) {
     let watcher = Arc::clone(tracer);
     let watch = move || {
-        sys::process::wait_for_end(init);
+        afield_guests::sys::process::wait_for_end(init);
         // All guests exit before init does, so the tracer has already been notified of them.
         watcher.give(Order::End);
     };
@@ -510,10 +509,10 @@ fn welcome(
 /// Serves a local home over an inherited socket pair. The first two bytes carry the descriptors of the shared
 /// memory area and of the descriptor-passing channel.
 pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
-    sys::namespaces::die_with_parent(None)?;
+    afield_guests::sys::namespaces::die_with_parent(None)?;
     let socket = UnixStream::from(descriptor);
-    let area = sys::sockets::receive_with(&socket, &mut [0])?.descriptor;
-    let fd_channel = sys::sockets::receive_with(&socket, &mut [0])?.descriptor;
+    let area = afield_guests::sys::sockets::receive_with(&socket, &mut [0])?.descriptor;
+    let fd_channel = afield_guests::sys::sockets::receive_with(&socket, &mut [0])?.descriptor;
     let terms = Terms {
         fd_channel: fd_channel.map(FdChannel::from),
         leases: area.map(|area| Leases::new(area.as_fd())).transpose()?,

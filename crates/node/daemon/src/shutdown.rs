@@ -14,8 +14,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use afield_guests::sys::sockets::receive_with;
+
 use crate::logind;
-use crate::sys::sockets::receive_with;
 
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 
@@ -138,8 +139,9 @@ fn method_call(
 mod tests {
     use std::os::fd::AsFd;
 
+    use afield_guests::sys::sockets::send_with;
+
     use super::*;
-    use crate::sys::sockets::send_with;
 
     #[test]
     fn the_lock_is_held_until_logind_confirms_a_shutdown() {

@@ -8,16 +8,16 @@ use std::sync::mpsc::{Sender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use afield_guests::pid_max;
+use afield_guests::sys::{seccomp, sockets};
 use afield_image::affinity;
+use afield_intercept::{Doors, notify};
 use afield_link::wire::{Descriptor, Inherited, MountPoint, Spawn, SpawnError};
+use afield_mount::fs::handles::Handles;
+use afield_trace::{Order, died};
 use tracing::debug;
 
 use crate::admission::{self, Limits, Quota, Seat};
-use crate::door::{Doors, notify};
-use crate::fs::handles::Handles;
-use crate::sys::{seccomp, sockets};
-use crate::trace::{Order, died};
-use crate::world::{World, WorldError};
+use crate::sandbox::{World, WorldError};
 
 /// A spawner task, carried out with the sandbox's init.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Spawner {
                 }
                 Err(error)
             }),
-            Err(WorldError::Step { step, source }) => Err(failure(step, crate::sys::errno(source))),
+            Err(WorldError::Step { step, source }) => Err(failure(step, afield_guests::sys::errno(source))),
             Err(error) => Err(failure(&error.to_string(), libc::EIO)),
         };
         if let Err(error) = result {
@@ -182,7 +182,7 @@ impl Spawner {
         sockets::pass_credentials(&ours).map_err(step("SO_PASSCRED"))?;
         self.world
             .spawn(spawn, seekable, &theirs)
-            .map_err(|error| failure("asking the sandbox's init", crate::sys::errno(&error)))?;
+            .map_err(|error| failure("asking the sandbox's init", afield_guests::sys::errno(&error)))?;
         drop(theirs);
 
         let mut tag = [0; 1];
@@ -207,7 +207,7 @@ impl Spawner {
                 "tracing the guest (is ptrace restricted by kernel.yama.ptrace_scope or a sandbox?)",
             ))?;
         if !self.limits.competes
-            && let Err(error) = crate::sys::process::compute_when_idle(tid)
+            && let Err(error) = afield_guests::sys::process::compute_when_idle(tid)
         {
             debug!("idle priority of {}: {error}", spawn.pid);
         }
@@ -254,7 +254,7 @@ impl Spawner {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
         let asked = self.world.furnish(descriptors, &theirs);
-        asked.map_err(|error| failure("asking the sandbox's init", crate::sys::errno(&error)))?;
+        asked.map_err(|error| failure("asking the sandbox's init", afield_guests::sys::errno(&error)))?;
         drop(theirs);
         let mut tag = [0; 1];
         for expected in [b'H', b'D'] {
@@ -349,7 +349,7 @@ fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
 fn failed(step: &str, error: &std::io::Error) -> SpawnError {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => died(),
-        _ => match crate::sys::errno(error) {
+        _ => match afield_guests::sys::errno(error) {
             libc::ESRCH => died(),
             errno => failure(step, errno),
         },

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_guests::status::{arguments_of, digest, name_of};
+use afield_guests::sys::process;
 use afield_mount::session::Shared;
 use afield_rpc::CallError;
 use tracing::debug;
 
-use crate::holdings::Holdings;
-use crate::sys::process;
+use crate::open_files::Holdings;
 
 /// Polling interval.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -1,11 +1,11 @@
 //! `sched_setaffinity`: confines guests to the CPUs that the node allots to their home.
 
+use afield_guests::sys::seccomp::Answer;
+use afield_guests::sys::{errno, memory};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::notify::{Door, Verdict};
-use crate::sys::seccomp::Answer;
-use crate::sys::{errno, memory};
 
 impl Door {
     /// Handles `sched_setaffinity` as the kernel does in a cpuset: requested CPUs outside the allowed set are

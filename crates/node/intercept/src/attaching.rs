@@ -1,18 +1,20 @@
 //! `ptrace` calls made by guests. Leak checkers attach to threads of their own program, which the tracer
-//! emulates ([`Tracer::attach`](crate::trace::Tracer::attach)). For any other use, the tracing process and
+//! emulates ([`Tracer::attach`](afield_trace::Tracer::attach)). For any other use, the tracing process and
 //! its tracee migrate home.
 
 use std::sync::Arc;
+
+use afield_guests::read_inner;
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::{errno, memory};
+use afield_link::sys::compare;
+use afield_trace::{Order, Task, Waiter};
 
 use super::calls::settle;
 use super::handlers::Notified;
 use super::notify::{Door, Verdict};
 use crate::Doors;
 use crate::forwarded::{Call, Reply, Then};
-use crate::guests::read_inner;
-use crate::sys::seccomp::{Answer, Notification};
-use crate::sys::{compare, errno, memory};
-use crate::trace::{Order, Task, Waiter};
 
 /// Register set numbers for `PTRACE_GETREGSET` (`NT_PRSTATUS`, `NT_PRFPREG`).
 const GENERAL: u64 = 1;

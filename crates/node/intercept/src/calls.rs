@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use afield_abi::siginfo::INFO_BYTES;
 use afield_abi::syscalls::{Restart, nr};
+use afield_guests::sys::memory;
+use afield_guests::sys::seccomp::Answer;
+use afield_guests::sys::signals::State;
 use afield_link::stream::LinkError;
-use afield_link::wire::{self, CallReply, HandleReply, WireError, note};
+use afield_link::wire::{self, CallReply, HandleReply, WireError, reply_flags};
+use afield_mount::fs::handles::{self, look_of};
+use afield_trace::Order;
 use tracing::warn;
 
 use crate::forwarded::{Call, Reply, Then};
-use crate::fs::handles::{self, look_of};
-use crate::sys::memory;
-use crate::sys::seccomp::Answer;
-use crate::sys::signals::State;
-use crate::trace::Order;
 use crate::{Doors, MemoryTask};
 
 const ERESTARTSYS: i64 = 512;
@@ -86,7 +86,7 @@ pub(super) fn finish(
             let cleared = memory::write(call.tid, place, &[0; 12])
                 .and_then(|()| memory::write(call.tid, place + 16, &[0; 12]));
             if let Err(error) = cleared {
-                reply.result = -i64::from(crate::sys::errno(&error));
+                reply.result = -i64::from(afield_guests::sys::errno(&error));
             }
             settle(doors, call, &reply);
         })));
@@ -142,7 +142,7 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
     let mut outcome = Ok(());
     for ((address, _), range) in call.outputs.iter().zip(starts) {
         if let Err(error) = memory::write(call.tid, *address, &data[range]) {
-            outcome = Err(crate::sys::errno(&error));
+            outcome = Err(afield_guests::sys::errno(&error));
         }
     }
     outcome
@@ -200,7 +200,7 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
             _ if (is_attached || doors.mount.guests.is_departing(call.pid)) && !is_signalled(call.tid) => {
                 -ERESTARTNOINTR
             }
-            _ if reply.notes & note::NO_RESTART != 0 => -i64::from(libc::EINTR),
+            _ if reply.notes & reply_flags::NO_RESTART != 0 => -i64::from(libc::EINTR),
             Restart::Always => -ERESTARTNOINTR,
             Restart::Fails => -i64::from(libc::EINTR),
             Restart::Restart => -ERESTARTSYS,
@@ -226,7 +226,7 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
             Err(error) => {
                 doors.mount.files.handles.forget(gift.handle);
                 doors.close_object(call.pid, gift.handle);
-                Answer::Result(-i64::from(crate::sys::errno(&error)))
+                Answer::Result(-i64::from(afield_guests::sys::errno(&error)))
             }
         },
         (None, Then::Execute) if result >= 0 => Answer::Continue,

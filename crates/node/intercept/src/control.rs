@@ -3,18 +3,17 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
+use afield_guests::descriptors::{Descriptor, Shown, look_up, shown};
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::{errno, memory};
 use afield_link::wire::HandleOp;
+use afield_mount::fs::{HANDLE, SPECIAL, handles};
 use tracing::debug;
 
 use super::calls;
-use super::descriptors::{Descriptor, Shown, look_up, shown};
 use super::notify::{Door, Verdict, later};
 use crate::Doors;
 use crate::forwarded::{Call, Reply, Then};
-use crate::fs::handles;
-use crate::fs::{HANDLE, SPECIAL};
-use crate::sys::seccomp::{Answer, Notification};
-use crate::sys::{errno, memory};
 
 /// The `ioctl` that lists network interfaces.
 pub(super) const SIOCGIFCONF: u32 = 0x8912;

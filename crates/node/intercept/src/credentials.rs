@@ -10,14 +10,14 @@ use std::fs;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_guests::sys::{credentials, errno, memory};
+use afield_trace::{Order, Task, Tracer};
 
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
 use super::{calls, waits};
 use crate::Doors;
 use crate::forwarded::{Call, Reply, Then};
-use crate::sys::{credentials, errno, memory};
-use crate::trace::{Order, Task, Tracer};
 
 /// The id -1, which means "leave unchanged" in calls that set several ids.
 const SAME: u32 = u32::MAX;

@@ -2,8 +2,7 @@
 //! rely on this order to probe for seccomp support.
 
 use afield_abi::syscalls::nr;
-
-use crate::sys::{errno, memory};
+use afield_guests::sys::{errno, memory};
 
 /// Maximum number of instructions in a filter (`BPF_MAXINSNS`).
 const INSTRUCTIONS_MAX: u16 = 4096;

@@ -12,8 +12,12 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::{errno, memory};
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
+use afield_mount::facts::Concern;
+use afield_mount::fs::handles;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
@@ -22,11 +26,7 @@ use super::paths::socket_name;
 use super::waits;
 use crate::circuits;
 use crate::forwarded::{Call, Then};
-use crate::fs::handles;
 use crate::installer::Gift;
-use crate::sys::seccomp::{Answer, Notification};
-use crate::sys::{errno, memory};
-use afield_mount::facts::Concern;
 
 /// Describes a call that the guest is to repeat at home.
 pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments: [u64; 6]) -> CallHeader {
@@ -270,7 +270,7 @@ impl Door {
         let send = |id| {
             if self.doors.mount.files.home.has_locks() {
                 // If the mount is gone, there is nothing to flush.
-                let _ = crate::fs::settle(&self.doors.mount);
+                let _ = afield_mount::fs::settle(&self.doors.mount);
             }
             if object.is_some_and(|handle| circuits::take_call(&self.doors, handle, &payload, id)) {
                 return Ok(());

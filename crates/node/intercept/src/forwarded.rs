@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_abi::syscalls::{Restart, nr};
+use afield_guests::sys::seccomp::Listener;
+use afield_guests::sys::signals::State;
 use afield_link::wire::HandleOp;
 use afield_mount::facts::Concern;
+use afield_mount::fs::handles;
+use afield_mount::leases::Lease;
+use afield_trace::Order;
 use tracing::debug;
 
-use crate::fs::handles;
 use crate::installer::Gift;
-use crate::leases::Lease;
-use crate::sys::seccomp::Listener;
-use crate::sys::signals::State;
-use crate::trace::Order;
 use crate::{Doors, signal_checks, waits};
 
 /// A session's forwarded calls that await a reply from home.
@@ -97,7 +97,7 @@ pub type Continuation = Box<dyn FnOnce(&Arc<Doors>, Call, Reply) + Send>;
 pub struct Reply {
     /// The return value or a negated errno.
     pub result: i64,
-    /// Flags from [`afield_link::wire::note`].
+    /// Flags from [`afield_link::wire::reply_flags`].
     pub notes: u32,
     /// The reply's payload.
     pub data: Vec<u8>,

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Class, Handler, nr};
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_trace::Order;
 
-use super::descriptors::look_up;
 use super::notify::{Door, Verdict};
 use super::{credentials, filters, threads, waits};
 use crate::forwarded::Then;
-use crate::sys::seccomp::{Answer, Notification};
-use crate::trace::Order;
 
 /// A system call received through a seccomp notification.
 pub(super) struct Notified<'a> {
@@ -180,7 +180,7 @@ impl Door {
                     .watches(arguments[2] as u32 & READING != 0);
                 // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
                 // session.
-                let _ = crate::fs::settle(&self.doors.mount);
+                let _ = afield_mount::fs::settle(&self.doors.mount);
                 return Ok(None);
             }
             Handler::WorkingDirectory => self.working_directory(notification, tid, pid, arguments)?,

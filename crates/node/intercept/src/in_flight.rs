@@ -17,9 +17,10 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use afield_guests::sys::errno;
+use afield_guests::sys::seccomp::Listener;
+
 use crate::installer::{Installer, Kept};
-use crate::sys::errno;
-use crate::sys::seccomp::Listener;
 
 /// Maximum number of descriptors in flight.
 const WAITING_MAX: usize = 4096;

@@ -14,15 +14,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use afield_guests::sys::seccomp::{self, Listener};
+use afield_guests::sys::{errno, sockets};
 use afield_link::wire::NODE_HANDLE;
+use afield_mount::fs::connections::{self, ConnectionSet};
+use afield_mount::fs::home::NAMED_FROM;
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
-
-use crate::fs::connections::{self, ConnectionSet};
-use crate::fs::home::NAMED_FROM;
-use crate::sys::seccomp::Listener;
-use crate::sys::{errno, seccomp, sockets};
 
 /// A request from the session to the sandbox's init. It is sent as raw bytes, since both run the same
 /// executable.
@@ -235,7 +234,7 @@ impl Installer {
     }
 
     /// Makes the kernel reveal to the FUSE server which open file a guest's descriptor refers to
-    /// ([`LockedFiles`](crate::fs::home::LockedFiles)). Blocks on init and the FUSE server.
+    /// ([`LockedFiles`](afield_mount::fs::home::LockedFiles)). Blocks on init and the FUSE server.
     pub fn name(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
         self.ask(Wish {
             what: NAME,

@@ -2,7 +2,7 @@
 //!
 //! * [`notify`]: receives the calls of a job's processes; `handlers` dispatches them.
 //! * [`calls`], `forward` and `forwarded`: calls executed at home, and their replies.
-//! * [`waits`] and [`families`]: the process tree, and waiting for children.
+//! * [`waits`] and [`process_tree`]: the process tree, and waiting for children.
 //! * [`sockets`]: socket messages, descriptor passing, and moving passed objects to home.
 //! * [`installer`]: installs descriptors of home objects in guests.
 //! * [`circuits`]: mailbox messages that bypass home.
@@ -16,21 +16,20 @@ pub mod calls;
 pub mod circuits;
 mod control;
 mod credentials;
-mod doors;
-pub mod families;
 mod filters;
 mod forward;
 mod forwarded;
 mod handlers;
+mod home_objects;
 mod in_flight;
 pub mod installer;
-mod kinds;
 mod limits;
 mod locked_memory;
 mod mounted;
 pub mod notify;
 mod paths;
-mod questions;
+pub mod process_tree;
+mod queries;
 pub mod queue_access;
 mod queues;
 mod rendezvous;
@@ -38,13 +37,10 @@ pub mod segments;
 mod signal_checks;
 mod signals;
 pub mod sockets;
+mod state;
 mod threads;
 mod traced;
 pub mod waits;
 
-pub use doors::{Doors, MemoryTask};
 pub use paths::NODE_DIRECTORIES;
-
-use afield_guests::{self as guests, descriptors, sys};
-use afield_mount::{fs, leases};
-use afield_trace as trace;
+pub use state::{Doors, MemoryTask};

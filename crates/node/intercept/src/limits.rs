@@ -1,9 +1,11 @@
 //! Resource limits. `RLIMIT_FSIZE` belongs to the deputy: home's kernel validates and reports it, and the
-//! node's kernel gets only the effective value (see [`crate::trace`]).
+//! node's kernel gets only the effective value (see [`afield_trace`]).
 
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, nr};
+use afield_guests::sys::{errno, memory};
+use afield_trace::{Answered, Order};
 
 use super::calls::{settle, write_outputs};
 use super::handlers::{EXECUTE, Notified};
@@ -11,8 +13,6 @@ use super::notify::{Door, Verdict};
 use super::threads;
 use crate::Doors;
 use crate::forwarded::{Call, Reply, Then};
-use crate::sys::{errno, memory};
-use crate::trace::{Answered, Order};
 
 /// A new `RLIMIT_FSIZE` value.
 #[derive(Debug, Clone, Copy)]

@@ -5,6 +5,8 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_guests::status::limits_of;
+use afield_guests::sys::credentials;
 use tracing::debug;
 
 use super::calls;
@@ -12,8 +14,6 @@ use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
 use crate::Doors;
 use crate::forwarded::{Call, Reply, Then};
-use crate::guests::status::limits_of;
-use crate::sys::credentials;
 
 impl Door {
     /// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.

@@ -16,17 +16,17 @@ use std::io;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
+use afield_guests::descriptors::{Descriptor, Shown, look_up, shown};
+use afield_guests::sys::seccomp::{ARCH_X86_64, Answer, Listener, Notification, Received};
+use afield_mount::fs::{HANDLE, SPECIAL, mapped};
+use afield_mount::session::start as start_thread;
+use afield_trace::Waiting;
 use tracing::{debug, warn};
 
-use super::descriptors::{Descriptor, Shown, look_up, shown};
 use super::handlers::Notified;
 use super::signal_checks;
 use crate::Doors;
 use crate::forwarded::Unsent;
-use crate::fs::{HANDLE, SPECIAL, mapped};
-use crate::sys::seccomp::{ARCH_X86_64, Answer, Listener, Notification, Received};
-use crate::trace::Waiting;
-use afield_mount::session::start as start_thread;
 
 /// Spawns a thread that serves a job's seccomp listener until no process uses the filter.
 pub fn start(doors: &Arc<Doors>, listener: Listener, is_spread: bool) -> io::Result<()> {

@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use afield_abi::fuse::ROOT_NODE;
 use afield_abi::syscalls::{Restart, nr};
+use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::{errno, memory};
 use afield_link::wire::HandleOp;
+use afield_mount::fs::handles::{self, HIDDEN_PROC};
+use afield_mount::fs::path_walk::Way;
+use afield_mount::fs::proc::descriptor_of_link;
+use afield_trace::{Order, Task, Watch};
 use tracing::debug;
 
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict, later};
-use crate::descriptors::HIDDEN_DIRECTORY;
 use crate::forwarded::Then;
-use crate::fs::handles::{self, HIDDEN_PROC};
-use crate::fs::path_walk::Way;
-use crate::fs::proc::descriptor_of_link;
-use crate::sys::inodes::fuse_node;
-use crate::sys::seccomp::{Answer, Notification};
-use crate::sys::{errno, memory};
-use crate::trace::{Order, Task, Watch};
 
 /// Directories of the node that are mounted over home's in the sandbox.
 pub const NODE_DIRECTORIES: [&str; 3] = [

@@ -7,13 +7,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use afield_abi::syscalls::nr;
+use afield_guests::sys::memory;
 use rustix::fs::AtFlags;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::credentials;
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
-use crate::sys::memory;
 
 const NAME_BYTES_MAX: usize = 255;
 

@@ -4,12 +4,12 @@
 
 use std::os::fd::AsFd;
 
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::{errno, memory};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-use super::descriptors::look_up;
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
-use crate::sys::{errno, memory};
 
 impl Door {
     /// Handles `mq_notify`, replacing the netlink socket that `SIGEV_THREAD` uses with a node-local socket.

@@ -5,9 +5,9 @@
 
 use std::os::unix::ffi::OsStrExt;
 
+use afield_guests::descriptors::look_up;
 use afield_link::rendezvous::{self, Mapped};
 
-use super::descriptors::look_up;
 use super::handlers::Notified;
 use super::notify::{Door, Verdict};
 use crate::forwarded::Then;

@@ -1,15 +1,15 @@
 //! Decides whether a guest's signal is delivered on the node or forwarded to home.
 
 use afield_abi::syscalls::nr;
+use afield_guests::OfChildren;
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::{errno, memory};
+use afield_trace::Order;
 
 use super::handlers::{EXECUTE, Notified};
 use super::notify::{Door, Verdict};
 use super::{threads, waits};
 use crate::forwarded::Then;
-use crate::guests::OfChildren;
-use crate::sys::seccomp::{Answer, Notification};
-use crate::sys::{errno, memory};
-use crate::trace::Order;
 
 /// Returns whether a signal must be sent by home's kernel: `SIGKILL`, the job-control signals, and the
 /// existence check with signal 0.

@@ -1,11 +1,11 @@
 //! Calls whose pid argument may be a thread id. At home, a guest's deputy represents only its main thread.
 
 use afield_abi::syscalls::nr;
+use afield_guests::sys::signals;
 
 use super::calls;
 use super::notify::Door;
 use crate::forwarded::Then;
-use crate::sys::signals;
 
 /// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
 const PRIORITY_OF_ONE: [u32; 2] = [0, 1];

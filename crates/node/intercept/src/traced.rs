@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
+use afield_trace::Session;
 
 use crate::forwarded::Then;
-use crate::sys::signals::INFO_BYTES;
-use crate::trace::Session;
 use crate::{Doors, waits};
 
 impl Session for Doors {

@@ -1,23 +1,23 @@
 //! `wait4` and `waitid`, answered on the node when home's answer is certain (see
-//! [`families`](crate::families)).
+//! [`families`](crate::process_tree)).
 
 use std::sync::Arc;
 
 use afield_abi::siginfo::INFO_BYTES;
 use afield_abi::syscalls::nr;
+use afield_guests::Process;
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::signals::{self, info};
 use afield_link::frame::Kind;
 use afield_link::wire::{RUSAGE_BYTES, Usage};
+use afield_trace::{Answered, Order};
 use tracing::debug;
 
 use super::calls;
-use super::descriptors::look_up;
 use super::handlers::Notified;
 use super::notify::{Door, Verdict, later};
-use crate::families::{Asked, End, Found, Wait, Waiting, Which};
 use crate::forwarded::{Call, Reply};
-use crate::guests::Process;
-use crate::sys::signals::{self, info};
-use crate::trace::{Answered, Order};
+use crate::process_tree::{Asked, End, Found, Wait, Waiting, Which};
 use crate::{Doors, MemoryTask};
 
 /// Parses a wait call's arguments. Returns `None` if the node cannot answer this kind of wait.

@@ -8,9 +8,8 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use afield_guests::sys::memory;
 use afield_link::sys::{AREA_BYTES, Area, Data, Room};
-
-use crate::sys::memory;
 
 /// The allocation unit. A buffer consists of contiguous slots.
 const SLOT_BYTES: usize = 64 << 10;

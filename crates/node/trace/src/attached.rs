@@ -7,13 +7,12 @@
 
 use std::sync::Arc;
 
+use afield_guests::sys::seccomp::{Answer, Listener};
+use afield_guests::sys::{memory, ptrace};
+use afield_mount::session::Shared;
 use tracing::debug;
 
 use super::Tracer;
-use crate::sys::memory;
-use crate::sys::ptrace;
-use crate::sys::seccomp::{Answer, Listener};
-use afield_mount::session::Shared;
 
 /// The wait status of a thread stopped by `PTRACE_ATTACH`.
 const STOPPED: i32 = libc::SIGSTOP << 8 | 0x7f;
@@ -56,7 +55,7 @@ impl Waiter {
             };
             waiter.otherwise = match written {
                 Ok(()) => inner.into(),
-                Err(error) => -i64::from(crate::sys::errno(&error)),
+                Err(error) => -i64::from(afield_guests::sys::errno(&error)),
             };
         }));
     }
@@ -112,7 +111,7 @@ impl Tracer {
     /// Reads a register set, such as `NT_PRSTATUS`, of a stopped thread that guest `by` has attached to.
     pub fn registers_of_attached(&mut self, by: u32, tid: i32, kind: u64) -> Result<Vec<u8>, i32> {
         self.stopped_for(by, tid)?;
-        ptrace::register_set(tid, kind).map_err(|error| crate::sys::errno(&error))
+        ptrace::register_set(tid, kind).map_err(|error| afield_guests::sys::errno(&error))
     }
 
     /// Checks that a thread is stopped and attached to by guest `by`; fails with `ESRCH` otherwise.

@@ -5,11 +5,11 @@
 //! injects three calls: `pidfd_open` (which is forwarded and yields home's pidfd), `dup3` over the original
 //! descriptor, and `close` of the temporary descriptor.
 
+use afield_guests::sys::memory;
+use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;
 
 use super::{Resume, Tracer, Within};
-use crate::sys::memory;
-use crate::sys::ptrace::{self, Registers};
 
 /// State of a pidfd replacement in progress.
 #[derive(Debug)]

@@ -6,13 +6,13 @@
 
 use std::io;
 
+use afield_guests::status::limits_of;
+use afield_guests::sys::ptrace;
+use afield_guests::sys::signals::{self, State, bit};
 use tracing::debug;
 
-use super::moving::Journey;
 use super::{Resume, Tracer, resume};
-use crate::sys::ptrace;
-use crate::sys::signals::{self, State, bit};
-use afield_guests::status::limits_of;
+use crate::migration::Journey;
 
 /// Signals whose default action dumps core.
 const DUMPING: u64 = bit(libc::SIGQUIT)

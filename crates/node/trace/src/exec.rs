@@ -5,12 +5,12 @@
 
 use std::ffi::CString;
 
+use afield_guests::status::{arguments_of, digest, name_of};
+use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::ptrace;
 use tracing::debug;
 
 use super::{Thread, Tracer};
-use crate::sys::inodes::fuse_node;
-use crate::sys::ptrace;
-use afield_guests::status::{arguments_of, digest, name_of};
 
 impl Tracer {
     /// Handles the stop after a successful `execve`. All other threads are gone, and the caller has become

@@ -17,17 +17,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use afield_guests::quota::{Seat, too_many};
+use afield_guests::read_inner;
+use afield_guests::sys::clone::{CLONE_ARGUMENTS_BYTES, CloneArguments};
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_guests::sys::{errno, memory, process};
+use afield_mount::facts::Inheritance;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::descriptors::RED_ZONE_BYTES;
-use super::{Early, Order, Resume, Thread, Tracer, Watch, Within, descriptors, limits, resume};
-use crate::sys::clone::{CLONE_ARGUMENTS_BYTES, CloneArguments};
-use crate::sys::ptrace::{self, Registers};
-use crate::sys::{errno, memory, process};
-use afield_guests::quota::{Seat, too_many};
-use afield_guests::read_inner;
-use afield_mount::facts::Inheritance;
+use super::{Early, Order, Resume, Thread, Tracer, Watch, Within, limits, resume};
+use crate::signalfd::{self, RED_ZONE_BYTES};
 
 /// State of a guest's fork in progress.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl Tracer {
             libc::SYS_readlink | libc::SYS_readlinkat => {
                 return self.watched_call(tid, Watch::Links, &registers);
             }
-            _ if descriptors::is_read(registers.orig_rax) => return self.read_call(tid, registers),
+            _ if signalfd::is_read(registers.orig_rax) => return self.read_call(tid, registers),
             _ if limits::is_write(registers.orig_rax) => return self.write_call(tid, &registers),
             _ => {}
         }
@@ -472,7 +472,7 @@ impl Tracer {
         match (self.early.get(&tid), read_inner(tid)) {
             (Some(Early::Stopped), Some(inner)) if self.doomed.remove(&inner) => {
                 self.early.remove(&tid);
-                if let Err(error) = crate::sys::signals::kill(tid, libc::SIGKILL) {
+                if let Err(error) = afield_guests::sys::signals::kill(tid, libc::SIGKILL) {
                     debug!("ending {tid}: {error}");
                 }
             }

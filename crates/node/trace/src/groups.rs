@@ -16,8 +16,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use afield_guests::sys::signals::{self, INFO_BYTES, State, bit, info};
+
 use super::Tracer;
-use crate::sys::signals::{self, INFO_BYTES, State, bit, info};
 
 /// Maximum number of recent signals remembered.
 const LATELY_MAX: usize = 256;

@@ -5,15 +5,15 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use afield_link::moving::Refusal;
+use afield_link::migration::Refusal;
 use afield_mount::session::Shared;
 
 use super::Tracer;
-use super::forced::Forced;
 use super::orders::{Order, Orders, Task};
 use super::siginfo::SignalInfos;
 use super::spares::Spares;
 use super::starts::Starting;
+use crate::injected::Forced;
 
 /// Timeout for a synchronous request to the tracer, which may be busy.
 const TRACER_TIME_MAX: Duration = Duration::from_secs(60);

@@ -10,8 +10,9 @@
 
 use std::time::Duration;
 
+use afield_guests::sys::process;
+
 use super::{Journey, Resume, Tracer};
-use crate::sys::process;
 
 /// Polling interval for threads that wake up while all guests are frozen.
 pub(super) const FROZEN_LOOK: Duration = Duration::from_millis(20);

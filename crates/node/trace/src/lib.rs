@@ -8,28 +8,28 @@ mod attached;
 mod clone_pidfd;
 mod cpu;
 mod crash;
-mod descriptors;
 mod exec;
-mod forced;
 mod fork;
 mod groups;
 mod handle;
 mod hold;
 mod identities;
+mod injected;
+mod ipc_owner;
 mod limits;
 mod locks;
-mod moving;
-mod opening;
+mod migration;
+mod open_retry;
 mod orders;
-mod ownership;
 mod parent_death;
 mod partial_writes;
+mod precopy;
 mod quiesce;
 mod received_paths;
-mod renewal;
 mod result_fixup;
 mod session;
 mod siginfo;
+mod signalfd;
 mod signals;
 mod spares;
 mod starts;
@@ -40,33 +40,29 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use afield_guests::quota::{Quota, Seat};
+use afield_guests::sys::ptrace::{self, Registers, Waited};
 use afield_image::{NodePriorities, OwnPriorities};
 use afield_link::control::Statistics;
 use afield_link::wire::Usage;
+use afield_mount::session::{Correction, Shared};
 use afield_rpc::stages::{Served, Stage, mark};
 use afield_rpc::{Answer, CallError};
 use tracing::{debug, warn};
 
-use afield_mount::session::Correction;
 pub use attached::Waiter;
-pub use forced::{OnForced, Waiting};
+use crash::Death;
 pub use handle::Handle;
-pub use moving::NotStill;
+pub use injected::{OnForced, Waiting};
+use migration::Journey;
+pub use migration::NotStill;
 pub use orders::{Answered, Order, Orders, Task};
+pub use precopy::Renewal;
 pub use quiesce::{ForcedCall, OnStill};
 pub use received_paths::Received;
-pub use renewal::Renewal;
 pub use session::Session;
 pub use starts::died;
 pub use watches::Watch;
-
-use crash::Death;
-use moving::Journey;
-
-use crate::sys::ptrace::{self, Registers, Waited};
-use afield_guests::quota::{Quota, Seat};
-use afield_guests::sys;
-use afield_mount::session::Shared;
 
 /// The tracer's per-thread state.
 #[derive(Debug)]
@@ -98,7 +94,7 @@ struct Thread {
     /// The remainder of a write that a stop cut short.
     rest: Option<Box<partial_writes::Rest>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
-    opening: Option<Box<opening::Opening>>,
+    opening: Option<Box<open_retry::Opening>>,
     /// Whether an exit stop is wanted, and whether it still has to be enabled at the next stop.
     tells_of_end: bool,
     is_to_tell: bool,
@@ -147,7 +143,7 @@ enum Within {
     /// `rt_sigtimedwait`, with the address of its siginfo buffer.
     SignalWait(u64),
     /// A read from a signalfd.
-    Read(descriptors::Read),
+    Read(signalfd::Read),
     /// An injected filter installation, with the registers of the original call to run afterwards.
     Installing(Registers),
     /// Injected calls that replace a new child's pidfd with home's.
@@ -165,7 +161,7 @@ enum Within {
     /// Injected calls that complete a partial write.
     Rest(Box<partial_writes::Rest>),
     /// An `open` that is being retried without `O_NOFOLLOW`.
-    Opening(Box<opening::Opening>),
+    Opening(Box<open_retry::Opening>),
 }
 
 /// The tracer's per-process state.
@@ -367,7 +363,8 @@ impl Tracer {
                 error,
             } => {
                 self.interrupt(tid);
-                if let Err(error) = listener.answer(notification, crate::sys::seccomp::Answer::Result(error))
+                if let Err(error) =
+                    listener.answer(notification, afield_guests::sys::seccomp::Answer::Result(error))
                 {
                     warn!("answering an interrupted call: {error}");
                 }
@@ -381,7 +378,9 @@ impl Tracer {
                 if let Some(thread) = self.threads.get_mut(&tid) {
                     thread.correction = Some(Correction::Owners);
                 }
-                if let Err(error) = listener.answer(notification, crate::sys::seccomp::Answer::Continue) {
+                if let Err(error) =
+                    listener.answer(notification, afield_guests::sys::seccomp::Answer::Continue)
+                {
                     warn!("answering a call: {error}");
                 }
             }

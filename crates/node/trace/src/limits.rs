@@ -10,16 +10,16 @@
 use std::time::{Duration, Instant};
 
 use afield_abi::filter::FILE_WRITES;
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::credentials::{self, UNLIMITED};
+use afield_guests::sys::process;
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_guests::sys::seccomp::Answer;
 use tracing::debug;
 
-use super::descriptors::filter_call;
 use super::quiesce::{leave_sequence, system_call_instruction};
 use super::{Answered, Resume, Tracer, Within};
-use crate::sys::credentials::{self, UNLIMITED};
-use crate::sys::process;
-use crate::sys::ptrace::{self, Registers};
-use crate::sys::seccomp::Answer;
-use afield_guests::descriptors::look_up;
+use crate::signalfd::filter_call;
 
 /// Maximum time to wait for an exempt write to pass the kernel's file size check.
 const BEGIN_MAX: Duration = Duration::from_millis(20);

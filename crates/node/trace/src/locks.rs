@@ -5,10 +5,10 @@
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
 use afield_guests::descriptors::is_directory;
+use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;
 
 use super::{Resume, Tracer, Within};
-use crate::sys::ptrace::{self, Registers};
 
 impl Tracer {
     /// Handles the seccomp stop of `flock`, rewriting it into an `ioctl` if the target is a directory.

@@ -2,21 +2,20 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use afield_guests::quota::Seat;
+use afield_guests::sys::seccomp::Listener;
 use afield_link::control::Statistics;
-use afield_mount::session::Order as FileOrder;
+use afield_mount::fs::HomeReply;
+use afield_mount::session::{Correction, Order as FileOrder};
 use afield_rpc::Answer;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
-use super::forced::OnForced;
-use super::{Correction, ForcedCall, OnStill, Received, Tracer, Watch};
-use crate::sys::seccomp::Listener;
-use afield_guests::quota::Seat;
-use afield_mount::fs::HomeReply;
+use super::{ForcedCall, OnStill, Received, Tracer, Watch};
+use crate::injected::OnForced;
 
 /// A command for the tracer. Threads are identified by their id in the session's pid namespace, processes by
 /// home pid.
@@ -202,7 +201,7 @@ impl Orders {
             sender,
             receiver: Mutex::new(receiver),
             event: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-            children: crate::sys::signals::child_descriptor()?,
+            children: afield_guests::sys::signals::child_descriptor()?,
         })
     }
 

@@ -7,10 +7,10 @@
 //! itself. Such threads get a ptrace exit stop, because the kernel reports a thread group leader's exit only
 //! after all other threads have exited.
 
+use afield_guests::sys::{ptrace, seccomp};
 use tracing::debug;
 
 use super::{Answered, Process, Resume, Tracer, resume};
-use crate::sys::{ptrace, seccomp};
 
 /// The `PF_EXITING` bit in the flags field of `/proc/TID/stat`.
 const EXITING: u64 = 4;

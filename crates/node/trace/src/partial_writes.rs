@@ -6,15 +6,15 @@
 
 use std::collections::VecDeque;
 
+use afield_guests::descriptors::{Shown, have_descriptors_come, look_up, shown};
+use afield_guests::sys::memory;
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_guests::sys::seccomp::descriptor_of;
+use afield_guests::sys::signals::State;
 use tracing::debug;
 
 use super::limits::is_free;
 use super::{Resume, Tracer, Within, resume};
-use crate::sys::memory;
-use crate::sys::ptrace::{self, Registers};
-use crate::sys::seccomp::descriptor_of;
-use crate::sys::signals::State;
-use afield_guests::descriptors::{Shown, have_descriptors_come, look_up, shown};
 
 /// The remainder of a partial write or `MSG_WAITALL` receive.
 #[derive(Debug)]

@@ -12,16 +12,16 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::{TAKE_DESCRIPTORS, ends_when_stopped};
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_guests::sys::signals::State;
+use afield_guests::sys::{memory, process};
 use tracing::{debug, warn};
 
-use super::descriptors::RED_ZONE_BYTES;
-use super::forced::OnForced;
 use super::limits::is_free;
-use super::moving::Journey;
 use super::{Process, Resume, Thread, Tracer, Within, fork, resume};
-use crate::sys::ptrace::{self, Registers};
-use crate::sys::signals::State;
-use crate::sys::{memory, process};
+use crate::injected::OnForced;
+use crate::migration::Journey;
+use crate::signalfd::RED_ZONE_BYTES;
 
 /// Polling interval while quiescing guests. No event reports that a thread has blocked in a forwarded call.
 pub(super) const STILL_LOOK: Duration = Duration::from_millis(2);

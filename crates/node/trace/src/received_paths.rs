@@ -6,13 +6,13 @@
 
 use std::io;
 
+use afield_guests::sys::memory;
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_guests::sys::seccomp::Answer;
 use tracing::debug;
 
-use super::descriptors::RED_ZONE_BYTES;
 use super::{Answered, Resume, Tracer, Watch, Within};
-use crate::sys::memory;
-use crate::sys::ptrace::{self, Registers};
-use crate::sys::seccomp::Answer;
+use crate::signalfd::RED_ZONE_BYTES;
 
 /// The setup that the tracer must still do for descriptors that a thread has received.
 #[derive(Debug)]

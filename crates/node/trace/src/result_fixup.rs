@@ -2,13 +2,13 @@
 //! node's kernel cannot report correctly.
 
 use afield_abi::syscalls::READLINK_AT_HOME;
+use afield_guests::sys::memory;
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_mount::session::{Correction, STAT_BYTES};
 use tracing::debug;
 
 use super::Tracer;
 use super::watches::link_at_home;
-use crate::sys::memory;
-use crate::sys::ptrace::{self, Registers};
-use afield_mount::session::{Correction, STAT_BYTES};
 
 const STATX_BYTES: usize = 256;
 

@@ -9,7 +9,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::sys::signals::{INFO_BYTES, info};
+use afield_guests::sys::signals::{INFO_BYTES, info};
 
 /// Tag in the upper half of a placeholder's signal value. The lower half is the key of the stored siginfo.
 const MARK: u64 = 0xaf1e_1d00 << 32;
@@ -162,8 +162,9 @@ fn key_in(shown: &[u8; INFO_BYTES]) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use afield_guests::sys::signals::queued_info;
+
     use super::*;
-    use crate::sys::signals::queued_info;
 
     fn siginfo(signal: i32, number: u8) -> [u8; INFO_BYTES] {
         let mut siginfo = [number; INFO_BYTES];

@@ -28,14 +28,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::{self, Restart, nr};
+use afield_guests::descriptors::{Call, call_now, look_up};
+use afield_guests::sys::memory;
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_guests::sys::signals::{self, State, bit};
+use afield_mount::session;
 use tracing::debug;
 
 use super::{EARLY_SIGNALS_MAX, Handle, Order, Resume, Tracer, Within, siginfo};
-use crate::sys::memory;
-use crate::sys::ptrace::{self, Registers};
-use crate::sys::signals::{self, State, bit};
-use afield_guests::descriptors::{Call, call_now, look_up};
-use afield_mount::session;
 
 /// Polling interval for threads blocked at home while their process has an armed timer. No event reports a
 /// signal that becomes pending during a seccomp notification.

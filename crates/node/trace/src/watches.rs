@@ -12,14 +12,14 @@
 //! under an intercepted number.
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, nr};
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::memory;
+use afield_guests::sys::ptrace::{self, Registers};
+use afield_mount::fs::proc::descriptor_of_link;
 use tracing::debug;
 
 use super::limits::is_free;
 use super::{Resume, Tracer};
-use crate::sys::memory;
-use crate::sys::ptrace::{self, Registers};
-use afield_guests::descriptors::look_up;
-use afield_mount::fs::proc::descriptor_of_link;
 
 /// A group of system calls that can be traced on demand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

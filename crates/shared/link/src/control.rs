@@ -13,7 +13,7 @@ use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
 use crate::frame::{FrameError, Kind};
-use crate::moving::{MovedGuest, Refusal};
+use crate::migration::{MovedGuest, Refusal};
 use crate::secure::Fingerprint;
 use crate::sharing::{SharedDescriptors, Sharers};
 use crate::stream::{LinkError, Writer};

@@ -61,7 +61,7 @@ pub enum Kind {
     Early = 12,
     /// Home to node: stream data and state updates; see [`streams`](crate::streams).
     Streams = 13,
-    /// Memory pages of process `id`, which is being [moved](crate::moving).
+    /// Memory pages of process `id`, which is being [moved](crate::migration).
     Memory = 14,
     /// Node to home: a [`wire::PassedMessage`](crate::wire::PassedMessage) for each mailbox message that a
     /// guest read without going through home. Precedes any later request from that guest.

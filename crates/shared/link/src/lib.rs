@@ -10,10 +10,10 @@
 //! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
 //! * [`invalidation`]: cache invalidations for files that changed at home.
 //! * [`promotion`]: formats for transferring node-local kernel objects to home.
-//! * [`making`]: recreates pipes and similar objects from another kernel.
+//! * [`recreate`]: recreates pipes and similar objects from another kernel.
 //! * [`message`]: socket messages, as carried by operations on home objects.
 //! * [`machine`]: measures a machine's load.
-//! * [`moving`]: the state of a guest that moves to another node.
+//! * [`migration`]: the state of a guest that moves to another node.
 //! * [`byte_stream`]: the transport between machines: plain or encrypted TCP.
 //! * [`packets`]: tunnels a local socket's packets to another machine.
 //! * [`preamble`]: the cleartext start of every connection, by which a node finds its session.
@@ -23,7 +23,7 @@
 //! * [`streams`]: updates for streams that use read-ahead and write-behind.
 //! * [`stream`]: frame reader and writer over a socketpair or TCP.
 //! * [`sys`]: memory shared between home and an embedded node; socket options.
-//! * [`turns`]: lets several threads take turns reading a link.
+//! * [`shared_reader`]: lets several threads take turns reading a link.
 //!
 //! Ordering is the link's central guarantee. Both ends send frames in the order in which events occurred and
 //! handle them in arrival order. Coherence (earlier writes are seen first) depends on this.
@@ -38,9 +38,8 @@ pub mod fd_channel;
 pub mod frame;
 pub mod invalidation;
 pub mod machine;
-pub mod making;
 pub mod message;
-pub mod moving;
+pub mod migration;
 pub mod open_files;
 pub mod packets;
 pub mod piggyback;
@@ -48,14 +47,15 @@ pub mod post_op;
 pub mod preamble;
 pub mod prefetch;
 pub mod promotion;
+pub mod recreate;
 pub mod rendezvous;
 pub mod resume;
 pub mod secure;
+pub mod shared_reader;
 pub mod sharing;
 pub mod stream;
 pub mod streams;
 pub mod sys;
-pub mod turns;
 pub mod upgrade;
 pub mod wire;
 

@@ -1,16 +1,15 @@
 //! Reads the descriptors of a stopped process from `/proc`. Home and node apply the same rules to a process that leaves them.
 
-use std::fs;
-use std::io;
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStringExt;
+use std::{fs, io};
 
 use afield_abi::state::{Row, descriptors as rows};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use crate::moving::Refusal;
+use crate::migration::Refusal;
 use crate::sys::compare::{is_watched, other_table, same_table};
 
 /// A process younger than this is probably about to call `execve` or to close what it has inherited.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::moving::MovedGuest;
+use crate::migration::MovedGuest;
 use crate::wire::Descriptor;
 
 /// The start of the temporary name under which the file service shows a removed file to the target of a move.

@@ -160,7 +160,7 @@ pub enum Inherited {
     Device { name: String, flags: u32 },
     /// A directory or `O_PATH` descriptor in home's tree, with its absolute path and read position.
     Path { path: Vec<u8>, flags: u32, offset: i64 },
-    /// A file in home's tree that a [moving](crate::moving) guest has open. The source sets `node` to the
+    /// A file in home's tree that a [moving](crate::migration) guest has open. The source sets `node` to the
     /// file service's inode id. Home adds `path` and `inode`, and the target opens that path if it still
     /// leads to that inode.
     File {
@@ -392,7 +392,7 @@ pub enum HandleOp {
     /// does not write past the end of the file. Reply: count.
     Write = 2,
     /// Non-blocking `poll` for the events in `argument`. If `size` is 1 and none is ready, one
-    /// [`ready`](crate::control::Node::ready) notification follows later; see also [`note::READY`]. Reply:
+    /// [`ready`](crate::control::Node::ready) notification follows later; see also [`reply_flags::READY`]. Reply:
     /// ready events.
     Poll = 3,
     /// `ioctl` with command `argument` and a buffer of `size` bytes, initialized from the data. If `size` is
@@ -515,7 +515,7 @@ pub struct HandleHeader {
     pub argument: U64,
     /// Maximum size of the reply's data.
     pub size: U32,
-    /// Flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the signal flags in [`deaf`].
+    /// Flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the signal flags in [`tty_signals`].
     pub flags: U32,
     /// Offset of the data buffer in the [memory](crate::sys) that an embedded node shares with home, if
     /// `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single message,
@@ -527,7 +527,7 @@ pub struct HandleHeader {
 
 /// Bits of [`HandleHeader::flags`], above all open-file flags, for terminal operations. They carry the signal
 /// state that home's kernel needs to decide whether a background process may use its terminal.
-pub mod deaf {
+pub mod tty_signals {
     /// The caller blocks or ignores `SIGTTIN`.
     pub const TO_INPUT: u32 = 1 << 30;
     /// The caller blocks or ignores `SIGTTOU`.
@@ -545,9 +545,9 @@ pub const RESTART: i32 = 512;
 pub struct HandleReply {
     /// The operation's result, or a negated errno.
     pub result: I64,
-    /// The events that the object is ready for (`POLL*`), if [`note::READY`] is set.
+    /// The events that the object is ready for (`POLL*`), if [`reply_flags::READY`] is set.
     pub ready: U32,
-    /// Flags from [`note`].
+    /// Flags from [`reply_flags`].
     pub notes: U32,
     /// Wrapping sequence number of the deputy's readiness check. Needed because readiness notifications and
     /// replies can overtake each other.
@@ -565,7 +565,7 @@ pub struct PassedMessage {
 }
 
 /// Flags that accompany the result in a [`HandleReply`].
-pub mod note {
+pub mod reply_flags {
     /// The reply includes the object's readiness after the operation. For each [`WATCHED`] event that is not
     /// set, [`ready`](crate::control::Node::ready) follows when it occurs.
     pub const READY: u32 = 1;

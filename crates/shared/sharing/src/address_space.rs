@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use afield_abi::state::shared::ADDRESS_SPACE;
-use afield_link::moving::Refusal;
+use afield_link::migration::Refusal;
 
 use crate::sys::same_address_space;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 
 use afield_abi::state::shared::LOCKED_MEMORY_FILE;
 use afield_image::{Content, Image, Pages};
-use afield_link::moving::Refusal;
+use afield_link::migration::Refusal;
 use afield_link::sharing::{Attributes, MemoryFile, ObjectId, SharedDescriptors};
 use afield_link::wire::{Descriptor, Inherited};
 

@@ -9,7 +9,7 @@ use afield_link::frame::Kind;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::preamble::SessionId;
 use afield_link::prefetch::{self, Item, Question};
-use afield_link::resume::greeting::Greeting;
+use afield_link::resume::handshake::Greeting;
 use afield_link::resume::proof::Secret;
 use afield_link::resume::{Limits, ProtocolError};
 use afield_link::secure::Identity;

@@ -11,7 +11,7 @@ use afield_link::control::NODE_INTERFACE;
 use afield_link::frame::Kind;
 use afield_link::preamble::{Answer, PREAMBLE_BYTES, SessionId};
 use afield_link::resume::Limits;
-use afield_link::resume::greeting::Greeting;
+use afield_link::resume::handshake::Greeting;
 use afield_link::resume::proof::Secret;
 use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Socket};

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use afield_link::byte_stream::ByteStream;
 use afield_link::frame::{FILE_ID, HEADER_BYTES, Kind, encode_head};
 use afield_link::preamble::{self, SessionId};
-use afield_link::resume::greeting::{Greeting, Outcome};
+use afield_link::resume::handshake::{Greeting, Outcome};
 use afield_link::secure::{self, Identity, SecureStream};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 

@@ -10,9 +10,9 @@ use std::io::{self, IsTerminal};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use afield_home::agent::client;
-use afield_home::place::Place;
-use afield_home::runtime::RuntimeDir;
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
 
@@ -42,7 +42,7 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
     let runtime = settings.runtime();
     let agent_arguments = run::agent_arguments(options);
     let places = nodes::places(&mut settings, &[])?;
-    afield_home::run::start_agent(&runtime, &agent_arguments).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &agent_arguments).map_err(Failure::own)?;
     let (samples, received) = sync_channel(1);
     let movers = Movers {
         runtime: runtime.clone(),

@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use afield_home::agent::client::{Process, State};
-use afield_home::agent::load::NodeState;
+use afield_proto::reports::{NodeState, Process, State};
 
 /// A snapshot of nodes and processes from the agent.
 #[derive(Debug)]
@@ -186,10 +185,12 @@ impl Model {
 
 #[cfg(test)]
 pub mod tests {
-    use super::*;
-    use afield_home::agent::trips::Count;
-    use afield_link::control::{GuestUse, Load, Openness};
     use std::time::Duration;
+
+    use afield_link::control::{GuestUse, Load, Openness};
+    use afield_proto::trips::Count;
+
+    use super::*;
 
     /// Returns a sample of two processes on one node, taken `second` seconds after `began`.
     pub fn sample(second: u64, began: Instant) -> Sample {

@@ -1,5 +1,6 @@
 //! Rendering of `afield top`. It uses no colours, only bold and reverse video, which every terminal supports.
 
+use afield_proto::reports::NodeState;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Modifier, Style};
@@ -9,7 +10,6 @@ use super::model::{Asking, Model, Row, Sort};
 use crate::command::agent::{clock, since};
 use crate::command::links::{bytes, span};
 use crate::command::nodes::{free_cpus, relative_speed, state_of};
-use afield_home::agent::load::NodeState;
 
 /// Width of a node's load bar, in columns.
 const BAR: usize = 20;

@@ -12,8 +12,8 @@ use afield_link::invalidation::decode;
 use afield_link::piggyback::{News, Piggyback};
 
 use super::*;
-use crate::beside;
 use crate::skip::skip;
+use crate::test_support;
 
 /// A test inode table that maps inode IDs to descriptors.
 #[derive(Default)]
@@ -131,7 +131,7 @@ impl Home {
 
     /// Runs a shell script in the test directory, as another process.
     fn foreign(&self, script: &str) {
-        let status = beside::run(
+        let status = test_support::run(
             Command::new("sh")
                 .args(["-ec", script])
                 .current_dir(&self.directory),
@@ -141,7 +141,7 @@ impl Home {
     }
 
     fn make(&self, name: &str, text: &str) {
-        beside::write(&self.path(name), text);
+        test_support::write(&self.path(name), text);
     }
 }
 
@@ -292,7 +292,7 @@ impl Storer {
     fn of(home: &Home, name: &str) -> Self {
         let script = "import mmap,sys,os\nf=os.open(sys.argv[1],os.O_RDWR)\nm=mmap.mmap(f,4)\nos.close(f)\nprint(flush=True)\n\
             for line in sys.stdin:\n m[0:1]=b'x'\n print(flush=True)\n";
-        let child = beside::start(
+        let child = test_support::start(
             Command::new("python3")
                 .args(["-c", script])
                 .arg(home.path(name))
@@ -397,7 +397,7 @@ fn own_writers_are_told_from_others() {
     let on = FileSystem::of(&open).unwrap();
     let mark = home.session.watch(2, libc::S_IFREG, on, open.as_fd()).unwrap();
     assert_eq!(home.session.settle_own_writer(&mark, open.as_fd()), Writers::None);
-    let storer = beside::start(
+    let storer = test_support::start(
         Command::new("sh")
             .args(["-c", "exec 3>> file; echo; read line"])
             .current_dir(&home.directory)
@@ -490,7 +490,7 @@ fn an_overflow_is_everything() {
         return skip("the fanotify queue is too long to overflow");
     }
     let script = format!("import os\nfor n in range({}): os.mkfifo(str(n))", max + 10);
-    let status = beside::run(
+    let status = test_support::run(
         Command::new("python3")
             .args(["-c", &script])
             .current_dir(&home.directory),
@@ -540,7 +540,7 @@ fn another_mount_of_it_changes_the_same_file() {
     home.watch(3, ".");
     home.told();
     let script = "mount --bind . mounted && echo x > mounted/file && echo > mounted/new";
-    let status = beside::run(
+    let status = test_support::run(
         Command::new("unshare")
             .args(["-rm", "sh", "-ec", script])
             .current_dir(&home.directory)
@@ -560,7 +560,7 @@ fn another_mount_of_it_changes_the_same_file() {
 fn other_mounts_change_names() {
     const INSIDE: &str = "AFIELD_TEST_MOUNTS";
     if std::env::var_os(INSIDE).is_none() {
-        let status = beside::run(
+        let status = test_support::run(
             Command::new("unshare")
                 .args(["-rm", "--propagation", "private"])
                 .arg(std::env::current_exe().unwrap())

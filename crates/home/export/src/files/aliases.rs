@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use afield_link::sharing::ALIAS_PREFIX;
 
 use super::FileService;
-use super::nodes::{Identity, Node, Pin, stat_descriptor};
+use super::inodes::{Identity, Node, Pin, stat_descriptor};
 
 /// One pin for each alias that has been added and not removed.
 #[derive(Debug, Default)]

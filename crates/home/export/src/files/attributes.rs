@@ -13,7 +13,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::decode::{Reply, Request};
-use super::nodes::{Node, device_of};
+use super::inodes::{Node, device_of};
 use super::validity::{Standing, seconds};
 use super::{FileService, Outcome, Result, proc_path, sys};
 
@@ -112,7 +112,7 @@ impl FileService {
     /// Stats an inode, through the open file `handle` if one is given.
     fn stat_for(&self, node: u64, handle: Option<u64>) -> Result<Statx> {
         if let Some(handle) = handle {
-            return super::nodes::stat_descriptor(self.open_any(handle, node)?.as_fd());
+            return super::inodes::stat_descriptor(self.open_any(handle, node)?.as_fd());
         }
         self.nodes.stat(&self.nodes.get(node)?, &self.credentials)
     }
@@ -240,7 +240,7 @@ impl FileService {
             return Ok(Outcome::NoReply);
         }
         let standing = self.standing_by_id(node);
-        let stat = super::nodes::stat_descriptor(&*descriptor)?;
+        let stat = super::inodes::stat_descriptor(&*descriptor)?;
         self.attributes_reply(&stat, standing, reply);
         Ok(Outcome::Reply)
     }

@@ -13,7 +13,7 @@ use afield_link::cgroup::{Groups, LimitFile};
 use rustix::fs::{MemfdFlags, Mode, SealFlags, Statx};
 use rustix::io::Errno;
 
-use super::nodes::{Identity, Node, stat_descriptor};
+use super::inodes::{Identity, Node, stat_descriptor};
 use super::validity::Standing;
 use super::{FileService, Result, proc_path};
 

@@ -29,7 +29,7 @@ use rustix::fs::{Mode, OFlags, Statx};
 use tracing::{debug, warn};
 
 use super::decode::Reply;
-use super::nodes::{Node, device_of, stat_descriptor};
+use super::inodes::{Node, device_of, stat_descriptor};
 use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
 

@@ -14,7 +14,7 @@ use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::decode::{Reply, Request};
-use super::nodes::stat_descriptor;
+use super::inodes::stat_descriptor;
 use super::open::OpenFile;
 use super::{COPY_BYTES_MAX, DATA_BYTES_MAX, FileService, Outcome, Result, sys, write_behind};
 

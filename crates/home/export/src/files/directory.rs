@@ -15,7 +15,7 @@ use rustix::fs::{SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
 
 use super::decode::{Reply, Request};
-use super::nodes::{Identity, Node, Pin, open_path, stat_descriptor, stat_name};
+use super::inodes::{Identity, Node, Pin, open_path, stat_descriptor, stat_name};
 use super::validity::Standing;
 use super::{DATA_BYTES_MAX, FileService, Result, sys};
 use crate::coherence::Begun;

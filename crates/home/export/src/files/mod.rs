@@ -25,6 +25,7 @@
 //! | `attributes`, `names`, `open`, `data`, `directory`, `extended`, `locks`, `working` | request handlers |
 
 mod aliases;
+mod atime;
 mod attributes;
 mod cgroup;
 mod contents;
@@ -33,25 +34,22 @@ mod data;
 mod decode;
 mod devices;
 mod directory;
-mod extended;
 mod hash;
 pub mod init;
+mod inodes;
 pub mod locks;
 mod names;
-mod nodes;
 mod open;
 mod post_op;
 pub mod prefetch;
-mod reading;
 pub mod rights;
 mod sys;
 #[cfg(test)]
 mod tests;
 mod validity;
-mod working;
+mod working_directory;
 mod write_behind;
-
-pub use write_behind::{Began, is_ample};
+mod xattr;
 
 use std::ffi::CStr;
 use std::io;
@@ -68,24 +66,23 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::coherence::{self, Coherence};
+use crate::mounts::Names;
+use atime::Mounts;
 pub use attributes::file_system_of;
-pub use locks::{LOCK_DESCRIPTION, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
-pub use validity::Validity;
-pub use working::Occupied;
-
 use credentials::Credentials;
 use decode::{Reply, Request};
 use devices::Devices;
-pub use nodes::PathDescriptor;
-use nodes::{Identity, Nodes};
+pub use inodes::PathDescriptor;
+use inodes::{Identity, Nodes};
+pub use locks::{LOCK_DESCRIPTION, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 use open::Handles;
 use prefetch::{Early, Generosity};
-use reading::Mounts;
+pub use validity::Validity;
 use validity::may_change;
-use working::Starts;
-
-use crate::coherence::{self, Coherence};
-use crate::mounts::Names;
+pub use working_directory::Occupied;
+use working_directory::Starts;
+pub use write_behind::{Began, is_ample};
 
 /// Result type of the service. Errors are returned to the caller on the node.
 type Result<T> = std::result::Result<T, Errno>;
@@ -208,7 +205,7 @@ impl FileService {
     fn with_budget(root: &Path, budget: usize, coherence: Option<&Arc<Coherence>>) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(root, flags, Mode::empty())?;
-        let identity = Identity::of(&nodes::stat_descriptor(&root)?);
+        let identity = Identity::of(&inodes::stat_descriptor(&root)?);
         let devices = Arc::new(Devices::new(identity.device));
         let nodes = Arc::new(Nodes::new(root, identity, budget, Arc::clone(&devices)));
         let ways: Weak<Nodes> = Arc::downgrade(&nodes);
@@ -362,7 +359,7 @@ impl FileService {
 
     /// Returns the FUSE inode ID of `file`, if the node's kernel has looked it up.
     pub fn number_of(&self, file: impl AsFd) -> Option<u64> {
-        let status = nodes::stat_descriptor(file).ok()?;
+        let status = inodes::stat_descriptor(file).ok()?;
         Some(self.nodes.find(&Identity::of(&status))?.id)
     }
 

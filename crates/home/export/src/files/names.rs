@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
-use super::nodes::{Identity, Node, PathDescriptor, open_path, stat_descriptor, stat_name};
+use super::inodes::{Identity, Node, PathDescriptor, open_path, stat_descriptor, stat_name};
 use super::validity::{Standing, seconds};
 use super::{FileService, READLINK_BYTES_MAX, Result, proc_path};
 

@@ -22,7 +22,7 @@ use super::decode::{Reply, Request};
 use super::devices::Class;
 use super::directory::OpenDirectory;
 use super::hash::Mixing;
-use super::nodes::{Identity, Node, Pin, stat_descriptor};
+use super::inodes::{Identity, Node, Pin, stat_descriptor};
 use super::validity::Standing;
 use super::{FileService, Outcome, Result, proc_path, sys, write_behind};
 use crate::coherence;

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::decode::Request;
-use super::nodes::{Identity, stat_name};
+use super::inodes::{Identity, stat_name};
 use super::{FileService, Result};
 
 /// Name of the xattr that stores file capabilities.

@@ -12,7 +12,7 @@ use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 
 use super::decode::Request;
-use super::nodes::{Node, PathDescriptor, stat_descriptor};
+use super::inodes::{Node, PathDescriptor, stat_descriptor};
 use super::open::OpenFile;
 use super::rights::{Rights, Unusual};
 use super::{FileService, Result};

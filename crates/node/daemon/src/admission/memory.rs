@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use afield_guests::Guests;
 pub use afield_guests::status::resident_bytes;
+use afield_guests::sys::signals;
 use afield_mount::session::Shared;
 use tracing::{debug, warn};
-
-use crate::sys::signals;
 
 /// Bounds of the polling interval. Guests can exceed the limit between polls.
 const PAUSE_MAX: Duration = Duration::from_millis(100);

@@ -1,5 +1,3 @@
 //! Kernel interfaces that only the daemon needs and no library wraps. The rest are in [`afield_guests::sys`].
 
 pub mod wall;
-
-pub use afield_guests::sys::*;

@@ -15,8 +15,6 @@ pub mod sockets;
 
 use std::io;
 
-pub use afield_link::sys::compare;
-
 /// Converts a libc return value (-1 and errno on failure) into a `Result`.
 pub(crate) fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     if result == -1 {

@@ -12,19 +12,19 @@
 //! there and continues to wait on the node.
 //!
 //! **Polling** goes through the node's kernel, as for all home objects. The FUSE server tracks sleeping
-//! pollers ([`Handles::set_lent`](crate::fs::handles::Handles::set_lent)). They are woken when a message
+//! pollers ([`Handles::set_lent`](afield_mount::fs::handles::Handles::set_lent)). They are woken when a message
 //! arrives, and also when the connection returns home, because home does not know about them. Writers never
 //! block.
 //!
 //! **Circuits are disabled** for sockets that have options set or were passed to other processes, and on the
-//! embedded node, which is no closer than home. A socket's state migrates with its guest ([`moving`]).
+//! embedded node, which is no closer than home. A socket's state migrates with its guest ([`migration`]).
 //!
 //! A circuit's endpoints are either in one session or in sessions on two nodes ([`channel`]).
 
 mod channel;
 mod clock;
 mod marks;
-pub mod moving;
+pub mod migration;
 mod requests;
 mod state;
 mod traffic;
@@ -36,6 +36,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_coordination::circuits::Returned;
+use afield_guests::descriptors::look_up;
 use afield_link::control::MailSocket;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::secure::Fingerprint;
@@ -48,9 +49,7 @@ pub use self::channel::{listen, reach};
 use self::requests::{Request, Wish, place_of};
 use self::state::{Socket, Stage, State};
 use self::traffic::{Traffic, uncounted};
-use crate::Doors;
-use crate::calls;
-use crate::descriptors::look_up;
+use crate::{Doors, calls};
 
 /// Maximum number of tracked mailbox sockets.
 const SOCKETS_MAX: usize = 4096;

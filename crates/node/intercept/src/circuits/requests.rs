@@ -7,7 +7,7 @@ use afield_abi::syscalls::nr;
 use afield_coordination::circuits::Role;
 use afield_link::frame::Kind;
 use afield_link::message::{self, Incoming, Room};
-use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, note};
+use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, reply_flags};
 use zerocopy::IntoBytes;
 
 /// Maximum size of a message that may bypass home.
@@ -216,7 +216,7 @@ impl Request {
             .as_bytes()
             .to_vec(),
             // The kernel does not restart calls on a socket that has a timeout.
-            _ => answer_with(result, self.until.map_or(0, |_| note::NO_RESTART)),
+            _ => answer_with(result, self.until.map_or(0, |_| reply_flags::NO_RESTART)),
         }
     }
 }

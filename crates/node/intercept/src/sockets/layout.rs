@@ -1,11 +1,10 @@
 //! Scatter-gather access to socket messages in guest memory.
 
 use afield_abi::sockets::{CountedMessage, Message, Piece};
+use afield_guests::sys::{errno, memory};
 use afield_link::message::MESSAGES_MAX;
+use afield_mount::leases::Lease;
 use zerocopy::{FromBytes, IntoBytes};
-
-use crate::leases::Lease;
-use crate::sys::{errno, memory};
 
 /// The buffers of a socket message in guest memory.
 #[derive(Debug, Clone)]

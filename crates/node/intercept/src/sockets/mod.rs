@@ -19,19 +19,19 @@ use std::sync::Mutex;
 
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX, OptionValue};
 use afield_abi::syscalls::{self, Restart, nr};
+use afield_guests::descriptors::has_room;
+use afield_guests::sys::errno;
+use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_link::wire::HandleOp;
+use afield_mount::fs::handles;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};
 use super::calls::settle;
-use super::descriptors::has_room;
 use super::notify::{Door, Verdict, later};
 use crate::Doors;
 use crate::forwarded::{Call, Reply, Then};
-use crate::fs::handles;
 use crate::installer::Gift;
-use crate::sys::errno;
-use crate::sys::seccomp::{Answer, Notification};
 
 /// Held by tests that spawn a program, or that close one end of a connection and inspect the other. Until
 /// `execve`, a child holds all descriptors of the test process.

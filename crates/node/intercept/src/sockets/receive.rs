@@ -5,24 +5,24 @@ use std::time::{Duration, Instant};
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::{errno, memory};
 use afield_link::message::{self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, Incoming, NAME_BYTES_MAX, Room, Wanted};
 use afield_link::wire::HandleOp;
+use afield_mount::fs::handles;
+use afield_mount::fs::handles::streams::{self, Read};
+use afield_trace::{Answered, Order};
 use tracing::debug;
 
 use super::layout::{Layout, read_struct, read_vector, write_bytes};
 use super::{CHUNK_BYTES, restart, send};
 use crate::Doors;
 use crate::calls::settle;
-use crate::descriptors::look_up;
 use crate::forwarded::{Call, Reply, Then, Unsent};
-use crate::fs::handles;
-use crate::fs::handles::streams::{self, Read};
 use crate::in_flight::Given;
 use crate::installer::{Gift, Sought};
 use crate::notify::{Door, Verdict, later};
-use crate::sys::seccomp::{Answer, Notification};
-use crate::sys::{errno, memory};
-use crate::trace::{self, Answered, Order};
 
 impl Door {
     /// Handles `recvfrom`, `recvmsg` and `recvmmsg`.
@@ -366,8 +366,8 @@ struct How {
 impl Received {
     /// Writes the reply to guest memory. Returns the work on received descriptors that is left for the
     /// tracer.
-    fn put(&self, doors: &Arc<Doors>, call: &Call, reply: &Reply) -> Result<trace::Received, i32> {
-        let received = trace::Received {
+    fn put(&self, doors: &Arc<Doors>, call: &Call, reply: &Reply) -> Result<afield_trace::Received, i32> {
+        let received = afield_trace::Received {
             sockets: Vec::new(),
             cloexec: self.how.cloexec,
             seekable: false,
@@ -442,7 +442,7 @@ struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
     /// Work on the installed descriptors that is left for the tracer.
-    received: trace::Received,
+    received: afield_trace::Received,
 }
 
 impl Installed<'_> {
@@ -580,7 +580,7 @@ fn open(doors: &Doors, call: &Call, flags: u32, place: &message::Place, how: How
 }
 
 /// Completes a receive through the tracer, which finishes setting up the received descriptors.
-fn settle_received(doors: &Doors, call: Call, reply: &Reply, received: trace::Received) {
+fn settle_received(doors: &Doors, call: Call, reply: &Reply, received: afield_trace::Received) {
     if let Some(thread) = doors.mount.guests.lock().thread_mut(call.tid) {
         thread.call = None;
     }

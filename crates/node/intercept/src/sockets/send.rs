@@ -6,9 +6,14 @@ use std::sync::Arc;
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::errno;
+use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::seccomp::{Answer, Notification, descriptor_of};
 use afield_link::frame::Kind;
 use afield_link::message::{self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, Passed};
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
+use afield_mount::fs::{OWN, handles};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
@@ -16,15 +21,9 @@ use super::layout::{Layout, read_bytes, read_vector, write_bytes};
 use super::promotion::{self, Moved, Private, Refusal};
 use super::{CHUNK_BYTES, restart};
 use crate::calls::settle;
-use crate::descriptors::look_up;
 use crate::forwarded::{Call, Reply, Then, Unsent};
-use crate::fs::OWN;
-use crate::fs::handles;
 use crate::notify::{Door, Verdict, later};
 use crate::paths::socket_name;
-use crate::sys::errno;
-use crate::sys::inodes::fuse_node;
-use crate::sys::seccomp::{Answer, Notification, descriptor_of};
 use crate::{Doors, circuits};
 
 /// The messages of a send call, with their addresses, ancillary data and attached objects.

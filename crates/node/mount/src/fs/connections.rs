@@ -17,6 +17,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use afield_abi::fuse::{
     InterruptRequest, NotifyPoll, Opcode, PollRequest, ReplyHeader, RequestHeader, WriteRequest, write_flag,
 };
+use afield_guests::sys::memory;
 use afield_link::sys::Data;
 use afield_link::wire::FILE_SYSTEMS_MAX;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -26,7 +27,6 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::request_buffers::Intake;
 use crate::leases::Lease;
-use crate::sys::memory;
 
 /// Bit position of the connection index in request IDs and poll handles.
 const SHIFT: u32 = 48;

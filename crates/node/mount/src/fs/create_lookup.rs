@@ -11,13 +11,13 @@
 //! A mount point is never reported as missing, because the kernel would detach the mount for all guests.
 
 use afield_abi::fuse::Opcode;
+use afield_guests::descriptors::{CurrentCall, current_call};
+use afield_guests::sys::memory;
 
 use super::deferred::{self, Found};
 use super::path_walk::Way;
 use super::{Outcome, Request};
-use crate::descriptors::{CurrentCall, current_call};
 use crate::session::Shared;
-use crate::sys::memory;
 
 /// A path argument: the base directory for a relative path (a descriptor or [`libc::AT_FDCWD`]) and the
 /// path's address in guest memory.

@@ -15,11 +15,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{EntryReply, Opcode, device_number};
+use afield_guests::descriptors::current_call;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use tracing::debug;
 
 use super::{Request, SPECIAL, lock};
-use crate::descriptors::current_call;
 use crate::facts::Question;
 use crate::session::Shared;
 

@@ -40,15 +40,15 @@ pub mod dev;
 pub mod handles;
 pub mod home;
 pub mod local_home;
-pub mod looker;
 pub mod mapped;
+pub mod mount_points;
 pub mod owners;
 pub mod page_snapshots;
 pub mod path_walk;
-pub mod places;
 pub mod prefetch;
 pub mod proc;
 mod request_buffers;
+pub mod revalidator;
 mod terminal;
 pub mod write_behind;
 mod write_coalescing;
@@ -61,21 +61,21 @@ use afield_abi::fuse::{
     CopyRangeRequest, InitReply, InitRequest, InterruptRequest, MINOR_OF_EXPIRY, Opcode, ROOT_NODE,
     ReplyHeader, RequestHeader, SharedReadReply, VERSION_MAJOR, VERSION_MINOR, init_flag,
 };
+use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::FILE_ID;
 use afield_link::post_op;
 use afield_link::stream::LinkError;
 use afield_link::sys::Data;
 use afield_link::wire::{self, HandleReply, WireError};
+use afield_store::Store;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::descriptors::HIDDEN_DIRECTORY;
 use crate::leases::{Lease, Leases};
 use crate::session::{Order, Shared};
-use crate::store::Store;
 use coherent::Delivery;
-use coherent::kept::Notice;
+use coherent::kernel_cache::Notice;
 use connections::{Connections, connection_of};
 use request_buffers::Intake;
 use write_behind::Word;
@@ -261,7 +261,7 @@ pub struct Files {
     /// The driver for home's file tree.
     pub home: home::Home,
     /// The sandbox's mount points in home's tree.
-    pub places: places::Places,
+    pub places: mount_points::Places,
     /// Writes to home's tree that home has not confirmed.
     pub write_behind: write_behind::WriteBehind,
     /// Coalesces small consecutive write-behind requests.
@@ -305,7 +305,7 @@ impl Files {
             reading: Mutex::new(Intake::new(leases)),
             pending: Mutex::default(),
             home: home::Home::new(ids, owner),
-            places: places::Places::default(),
+            places: mount_points::Places::default(),
             write_behind: write_behind::WriteBehind::default(),
             joined: write_coalescing::Joined::default(),
             mapped: mapped::Mapped::default(),
@@ -674,7 +674,7 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
         _ if files.coherent.looks.wants(&request) => files.coherent.looked_at(&request),
         // The roots of additional connections are synthetic directories, in which init looks up what to
         // mount.
-        _ if files.places.wants(&request) => places::request(shared, request),
+        _ if files.places.wants(&request) => mount_points::request(shared, request),
         Opcode::Lookup
             if request.header.node == ROOT_NODE && request.name()? == HIDDEN_DIRECTORY.as_bytes() =>
         {

@@ -3,9 +3,9 @@
 use std::ffi::CString;
 
 use afield_abi::fuse::ROOT_NODE;
+use afield_guests::sys::inodes;
 
 use crate::session::Shared;
-use crate::sys::inodes;
 
 /// A path, with the base directory used if it is relative: a descriptor or [`libc::AT_FDCWD`].
 #[derive(Debug)]

@@ -11,12 +11,12 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest};
+use afield_guests::sys::{self, memory};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
 use super::{OWN, REQUEST_BYTES, TRANSFER_BYTES_MAX};
 use crate::leases::{LENGTH_MAX, LENGTH_MIN, Lease, Leases};
-use crate::sys::{self, memory};
 
 /// Size of the headers that precede the data in a write request.
 pub const WRITE_HEAD_BYTES: usize = size_of::<RequestHeader>() + size_of::<WriteRequest>();

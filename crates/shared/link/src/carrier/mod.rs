@@ -13,18 +13,17 @@
 //! authenticated, so an address change or a half-open connection does no harm. A session that stays
 //! disconnected for the grace period (`link.grace_seconds`) is dead on both sides.
 
-mod greet;
-mod keeper;
+mod handshake;
+mod maintenance;
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, epoll, eventfd, poll};
@@ -35,11 +34,11 @@ use crate::frame::{Frame, FrameError, Kind};
 use crate::invalidation;
 use crate::piggyback::Around;
 use crate::preamble::SessionId;
-use crate::resume::greeting::{Greeting, Outcome};
+use crate::resume::handshake::{Greeting, Outcome};
 use crate::resume::proof::{Agreed, Nonce, Secret};
 use crate::resume::{Class, Core, Limits, Phase, ProtocolError, Time, Traffic};
-pub use greet::GreetingError;
-use greet::{greet, timespec};
+pub use handshake::GreetingError;
+use handshake::{greet, timespec};
 
 /// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;

@@ -18,13 +18,13 @@
 //! fits in the receiver's window, so the window bounds both the retained fragments and the frames waiting to
 //! be consumed.
 
-pub mod greeting;
+pub mod handshake;
 mod inbox;
-mod kept;
+mod keepalive;
 mod outbox;
 pub mod proof;
-mod pulse;
 mod record;
+mod send_buffer;
 #[cfg(test)]
 mod tests;
 
@@ -36,9 +36,9 @@ use zerocopy::IntoBytes;
 
 use crate::frame::{self, Frame, FrameError, Kind};
 use inbox::{Heard, Inbox};
+use keepalive::{Due, Pulse};
 use outbox::Outbox;
 use proof::Agreed;
-use pulse::{Due, Pulse};
 use record::{Head, RecordKind};
 
 /// A timestamp, relative to an origin that each end chooses for itself.

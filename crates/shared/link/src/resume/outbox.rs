@@ -17,8 +17,8 @@ use std::io::IoSlice;
 
 use zerocopy::IntoBytes;
 
-use super::kept::Kept;
 use super::record::{FIRST, HEAD_BYTES, Head, LAST};
+use super::send_buffer::Kept;
 use super::{Class, Limits, ProtocolError};
 use crate::frame::HEADER_BYTES;
 

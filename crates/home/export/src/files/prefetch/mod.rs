@@ -23,17 +23,17 @@
 //!   that a watcher would see. The listing also answers all negative lookups.
 //! * Repeating a query (ACLs, xattrs, symlink targets, birth times) on several files in a directory
 //!   prefetches it for all files there that the node knows ([`siblings`]).
-//! * Opening a directory's files sequentially prefetches the following files and their contents ([`beside`]).
+//! * Opening a directory's files sequentially prefetches the following files and their contents ([`sequential`]).
 //! * Walking a tree prefetches the listings of the following directories ([`walk`]).
 //!
 //! Prefetched replies precede the reply to the triggering request, so they are in place when the caller
 //! continues.
 
-mod beside;
-mod kept;
 mod program;
 mod round;
+mod sequential;
 mod siblings;
+mod trace_file;
 mod traces;
 mod walk;
 
@@ -103,7 +103,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 ///
 /// Fails if the file is unreadable or malformed.
 pub fn recall(path: &Path) -> io::Result<()> {
-    *lock(&TRACES) = kept::read(path)?;
+    *lock(&TRACES) = trace_file::read(path)?;
     Ok(())
 }
 
@@ -118,7 +118,7 @@ pub fn keep(path: &Path, known: u64) -> io::Result<u64> {
     let additions = traces.additions;
     match additions == known {
         true => Ok(known),
-        false => kept::write(path, &traces).map(|()| additions),
+        false => trace_file::write(path, &traces).map(|()| additions),
     }
 }
 
@@ -151,7 +151,7 @@ pub struct Early {
     /// Directories whose listings have been sent, and when.
     listed: Mutex<HashMap<u64, Instant>>,
     asked: Mutex<siblings::Asked>,
-    beside: Mutex<beside::Reading>,
+    beside: Mutex<sequential::Reading>,
     walk: Mutex<walk::Walk>,
     /// The program that most recently opened each inode.
     opened: Mutex<HashMap<u64, Program>>,

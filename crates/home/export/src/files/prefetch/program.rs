@@ -360,7 +360,7 @@ mod tests {
     fn a_library_can_be_anything() {
         let path = std::env::temp_dir().join(format!("afield-library-{}", std::process::id()));
         let name = path.as_os_str().as_bytes();
-        let fifo = crate::beside::run(std::process::Command::new("mkfifo").arg(&path));
+        let fifo = crate::test_support::run(std::process::Command::new("mkfifo").arg(&path));
         assert!(fifo.unwrap().success());
         assert_eq!(needs(name), None);
         std::fs::remove_file(&path).unwrap();

@@ -22,7 +22,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::round::Round;
 use super::{AGAIN, Answers, LATELY_MAX, PAYLOAD_BYTES, lock};
 use crate::files::decode::Request;
-use crate::files::nodes::Node;
+use crate::files::inodes::Node;
 use crate::files::{FileService, proc_path};
 
 /// Maximum number of files per directory for which a query is prefetched.

@@ -12,7 +12,7 @@ use zerocopy::IntoBytes;
 
 use super::coherence::{keeping, told, told_early};
 use super::{Client, record, z};
-use crate::beside;
+use crate::test_support;
 
 /// Executes a request and returns the inode ID and flags of each post-operation record. Checks that the
 /// attributes match `GETATTR`.
@@ -123,7 +123,7 @@ fn names_that_are_made_moved_and_removed() {
         assert_eq!(said(&client, &after), [(ROOT_NODE, NAMES), (made.node, NAMES)]);
     }
     let (a, b) = (client.node("a"), client.node("b"));
-    beside::write(&client.path("a/file"), "x");
+    test_support::write(&client.path("a/file"), "x");
     let file = client.lookup(a, "file").unwrap().node;
     let to = |new_directory| RenameRequest { new_directory };
     let moved = left(
@@ -172,13 +172,13 @@ fn names_that_are_made_moved_and_removed() {
 fn nothing_is_said_that_does_not_hold() {
     // Without a coherence registry.
     let client = Client::new();
-    beside::write(&client.path("file"), "x");
+    test_support::write(&client.path("file"), "x");
     assert_eq!(left(&client, Opcode::Unlink, ROOT_NODE, &[&z("file")]), []);
     // With another process that has the file open for writing.
     let client = keeping();
-    beside::write(&client.path("file"), "x");
+    test_support::write(&client.path("file"), "x");
     let node = client.node("file");
-    let mut other = beside::start(
+    let mut other = test_support::start(
         Command::new("sh")
             .args(["-c", "exec 3>> file; echo; read line"])
             .current_dir(client.path(""))

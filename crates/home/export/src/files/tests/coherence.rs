@@ -16,9 +16,9 @@ use zerocopy::IntoBytes;
 use super::super::FileService;
 use super::super::prefetch::Generosity;
 use super::{Client, encode, record, z};
-use crate::beside;
 use crate::coherence::Coherence;
 use crate::skip::skip;
+use crate::test_support;
 
 const KEEP: u32 = open_reply_flag::KEEP_CACHE;
 
@@ -79,7 +79,7 @@ fn text(payload: &[u8]) -> Vec<String> {
 }
 
 fn foreign(client: &Client, script: &str) {
-    let status = beside::run(
+    let status = test_support::run(
         Command::new("sh")
             .args(["-ec", script])
             .current_dir(&client.home.0),
@@ -101,7 +101,7 @@ fn attributes(client: &Client, node: u64) -> AttributesReply {
 #[test]
 fn what_is_watched_is_valid_until_further_notice() {
     let client = keeping();
-    beside::write(&client.path("file"), "text");
+    test_support::write(&client.path("file"), "text");
     fs::create_dir(client.path("d")).unwrap();
     symlink("x", client.path("link")).unwrap();
     for name in ["file", "d", "link"] {
@@ -164,7 +164,7 @@ fn is_open(path: &std::path::Path) -> bool {
 #[test]
 fn what_rests_is_closed_and_can_be_used() {
     let client = keeping();
-    beside::write(&client.path("file"), "text");
+    test_support::write(&client.path("file"), "text");
     fs::create_dir(client.path("d")).unwrap();
     let node = client.node("file");
     let open = client.open(node, libc::O_RDONLY).unwrap();
@@ -172,7 +172,7 @@ fn what_rests_is_closed_and_can_be_used() {
     let may_rest = ["/", "/tmp", "/var"].iter().any(|point| {
         let mount = |path: &std::path::Path| {
             let path = fs::File::open(path).unwrap();
-            super::super::nodes::stat_descriptor(path).unwrap().stx_mnt_id
+            crate::files::inodes::stat_descriptor(path).unwrap().stx_mnt_id
         };
         mount(point.as_ref()) == mount(&client.home.0)
     });
@@ -184,7 +184,7 @@ fn what_rests_is_closed_and_can_be_used() {
     assert!(!is_open(&client.path("file")));
     assert_eq!(rest(&client, node, open.handle), Ok(()));
     // The handle still works after the file's name is replaced.
-    beside::write(&client.path("other"), "other");
+    test_support::write(&client.path("other"), "other");
     fs::rename(client.path("other"), client.path("file")).unwrap();
     assert_eq!(client.read(node, open.handle, 0, 10).unwrap(), b"text");
     assert_eq!(rest(&client, node, open.handle), Ok(()));
@@ -222,7 +222,7 @@ fn what_rests_is_closed_and_can_be_used() {
 #[test]
 fn without_a_registry_nothing_is_valid() {
     let client = Client::new();
-    beside::write(&client.path("file"), "text");
+    test_support::write(&client.path("file"), "text");
     let entry = client.lookup(ROOT_NODE, "file").unwrap();
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
     assert_eq!(client.lookup(ROOT_NODE, "nothing"), Err(libc::ENOENT));
@@ -250,8 +250,8 @@ fn files_without_events_are_not_valid() {
 #[test]
 fn what_is_listed_is_watched() {
     let client = keeping();
-    beside::write(&client.path("one"), "1");
-    beside::write(&client.path("two"), "22");
+    test_support::write(&client.path("one"), "1");
+    test_support::write(&client.path("two"), "22");
     let opened = client.open_directory(ROOT_NODE).unwrap();
     let request = ReadRequest {
         handle: opened.handle,
@@ -327,7 +327,7 @@ fn a_client_knows_of_its_own_changes_and_others_are_told() {
 #[test]
 fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
     let client = keeping();
-    beside::write(&client.path("file"), "text");
+    test_support::write(&client.path("file"), "text");
     let node = client.node("file");
     let request = encode(
         Opcode::GetAttributes as u32,
@@ -351,12 +351,12 @@ fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
 #[test]
 fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
     let client = keeping();
-    beside::write(&client.path("file"), "text");
+    test_support::write(&client.path("file"), "text");
     let node = client.node("file");
     let open: OpenReply = client.open(node, libc::O_RDONLY).unwrap();
     assert_eq!(open.open_flags & KEEP, KEEP);
     let script = "import mmap,os\nf=os.open('file',os.O_RDWR)\nm=mmap.mmap(f,4)\nos.close(f)\nprint(flush=True)\nimport sys\nsys.stdin.read()\n";
-    let mut storer = beside::start(
+    let mut storer = test_support::start(
         Command::new("python3")
             .args(["-c", script])
             .current_dir(&client.home.0)
@@ -413,7 +413,7 @@ fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
 fn what_is_forgotten_is_not_watched() {
     let client = keeping();
     for name in ["a", "b"] {
-        beside::write(&client.path(name), "");
+        test_support::write(&client.path(name), "");
     }
     let (a, b) = (client.node("a"), client.node("b"));
     client.forget(a, 1);
@@ -429,7 +429,7 @@ fn what_is_forgotten_is_not_watched() {
 fn names_in_a_directory_that_not_all_may_search_are_the_callers_own() {
     let client = keeping();
     fs::create_dir(client.path("d")).unwrap();
-    beside::write(&client.path("d/file"), "");
+    test_support::write(&client.path("d/file"), "");
     fs::set_permissions(client.path("d"), fs::Permissions::from_mode(0o700)).unwrap();
     let d = client.node("d");
     // Entries are cacheable while all guests run as the service's user.

@@ -6,9 +6,9 @@ mod coherence;
 mod data;
 mod directories;
 mod hostile;
+mod inode_table;
 mod locks;
 mod names;
-mod reach;
 mod shared;
 
 use std::fs::Permissions;

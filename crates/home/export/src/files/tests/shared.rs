@@ -14,8 +14,8 @@ use afield_link::sys::{AREA_BYTES, Area};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Client, coherence};
-use crate::beside;
 use crate::files::Outcome;
+use crate::test_support;
 
 const PLACE: usize = 3 << 16;
 
@@ -129,7 +129,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
             home,
             ..client
         };
-        beside::write(&client.path("f"), "text");
+        test_support::write(&client.path("f"), "text");
         let f = client.node("f");
         let is_handed = |flags, read_flags| {
             let open = client.open(f, flags).unwrap();
@@ -154,7 +154,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
         ]);
         // An external writer could modify the file through a mapping without raising an event.
         let script = "exec 3>> f; echo; read -r end";
-        let mut writer = beside::start(
+        let mut writer = test_support::start(
             Command::new("sh")
                 .args(["-c", script])
                 .current_dir(&client.home.0)

@@ -3,14 +3,14 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-pub(super) use afield_link::making::InPipe;
-use afield_link::making::peek_pipe;
+use afield_guests::sys::seccomp::descriptor_of;
 use afield_link::open_files::Info;
+pub(super) use afield_link::recreate::InPipe;
+use afield_link::recreate::peek_pipe;
 use rustix::fs::{OFlags, SealFlags};
 use rustix::io::Errno;
 
 use super::Refusal;
-use crate::sys::seccomp::descriptor_of;
 
 /// Copies the contents of a pipe through its read end.
 pub(super) fn of_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Refusal> {
@@ -27,7 +27,7 @@ fn refused(errno: Errno) -> Refusal {
 
 /// Returns an eventfd's count and whether it is in semaphore mode.
 pub(super) fn of_counter(leader: i32, number: u32) -> Result<(u64, bool), Refusal> {
-    let failed = |error| Refusal::Failed(crate::sys::errno(&error));
+    let failed = |error| Refusal::Failed(afield_guests::sys::errno(&error));
     let info = Info::read(leader, number).map_err(failed)?;
     let count = info
         .number("eventfd-count", 16)

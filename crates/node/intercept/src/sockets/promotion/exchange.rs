@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
+use afield_guests::sys::seccomp::Listener;
+use afield_trace::{ForcedCall, Order};
 use tracing::debug;
 
 use super::survey::{Holding, Thing};
@@ -12,8 +14,6 @@ use crate::Doors;
 use crate::calls::ERESTARTNOINTR;
 use crate::forwarded::Call;
 use crate::installer::{Gift, Target};
-use crate::sys::seccomp::Listener;
-use crate::trace::{ForcedCall, Order};
 
 /// For each guest, a pending seccomp notification through which descriptors can be installed.
 pub(super) type Ways = HashMap<u32, (Arc<Listener>, u64)>;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use afield_guests::descriptors::look_up;
 use afield_link::wire::HandleOp;
+use afield_trace::{Order, Task, Watch};
 
 use super::survey::{Holding, Thing};
 use super::{End, Move, Moved, OnMoved, Refusal, ask, enter};
 use crate::Doors;
-use crate::descriptors::look_up;
 use crate::forwarded::{Call, Reply};
 use crate::sockets::send::OPENED;
-use crate::trace::{Order, Task, Watch};
 
 /// A file of home's tree in a message, whose open file description the receiver must share with guests. Holds
 /// its index among the message's objects, the sender's descriptor number and the file service's inode id.

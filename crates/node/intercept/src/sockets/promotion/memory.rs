@@ -3,6 +3,8 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use afield_guests::descriptors::{Descriptor, look_up};
+use afield_guests::sys::seccomp::descriptor_of;
 use afield_link::promotion::{Kind, Making};
 use afield_link::wire::HandleOp;
 use zerocopy::IntoBytes;
@@ -10,9 +12,7 @@ use zerocopy::IntoBytes;
 use super::contents::{self, Memory};
 use super::{Refusal, ask};
 use crate::Doors;
-use crate::descriptors::{Descriptor, look_up};
 use crate::forwarded::Call;
-use crate::sys::seccomp::descriptor_of;
 
 /// Maximum number of bytes sent per write request.
 const PIECE_BYTES: usize = 1 << 20;
@@ -46,7 +46,7 @@ pub(super) fn open(doors: &Doors, call: &Call, number: u32) -> Result<OwnedFd, R
     let leader = register.process(call.pid).map(|process| process.leader);
     drop(register);
     descriptor_of(leader.unwrap_or(call.tid), number as i32)
-        .map_err(|error| Refusal::Failed(crate::sys::errno(&error)))
+        .map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error)))
 }
 
 /// Copies the memfd at the sender's descriptor `number` to home.

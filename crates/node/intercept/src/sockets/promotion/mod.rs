@@ -9,12 +9,12 @@
 //! one offset.
 //!
 //! Fully sealed memfds, timerfds and signalfds are simply copied. Any other memfd becomes a file at home, and
-//! guests that had it mapped map that file instead ([`crate::fs::handles`] explains how the memory stays
+//! guests that had it mapped map that file instead ([`afield_mount::fs::handles`] explains how the memory stays
 //! coherent).
 //!
 //! The steps are:
 //!
-//! 1. All guests that hold the object, or an epoll instance that watches it, are quiesced ([`crate::trace`]):
+//! 1. All guests that hold the object, or an epoll instance that watches it, are quiesced ([`afield_trace`]):
 //!    their threads are stopped or blocked on home. Guests that ran while the descriptor tables were read are
 //!    quiesced too, since a descriptor may have moved to another number.
 //! 2. References are searched for in descriptor tables (`/proc`, `kcmp`), in-flight descriptors, socket
@@ -39,20 +39,20 @@
 //! messages cannot be recreated, so they are detected (by setting `SO_PASSCRED` briefly) and the promotion is
 //! refused. The new pair gets the queued messages, the non-default options and any pending error.
 
-mod apart;
-mod common;
 mod contents;
+mod cpu_snapshot;
 mod exchange;
 mod files;
-mod likeness;
 mod memory;
 mod owners;
 mod pairs;
 mod peers;
+mod recreate;
 mod refusal;
-mod repose;
+mod shared;
 mod survey;
 mod turn;
+mod unshared;
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
@@ -60,27 +60,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
+use afield_guests::descriptors::look_up;
+use afield_guests::sys::seccomp::descriptor_of;
 use afield_link::promotion::{self, Kind, Making};
 use afield_link::wire::{self, HandleOp};
+use afield_mount::fs::handles;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use self::memory::Copied;
-use self::peers::Peers;
-use self::survey::{Holding, Mapping, Survey, Thing, Watch, socket_in, survey};
-use crate::Doors;
-use crate::calls::settle;
-use crate::descriptors::look_up;
-use crate::forwarded::{Call, Reply, Then, Unsent};
-use crate::fs::handles;
-use crate::sys::seccomp::descriptor_of;
-
-pub use self::apart::{Apart, Kind as ApartKind};
-pub use self::common::{Common, give_home};
 pub use self::files::locked_file;
 pub(super) use self::files::{Open, begin_files};
+use self::memory::Copied;
+use self::peers::Peers;
 pub(super) use self::refusal::Refusal;
+pub use self::shared::{Common, give_home};
+use self::survey::{Holding, Mapping, Survey, Thing, Watch, socket_in, survey};
 pub use self::turn::{Promotions, Turn, take_turn};
+pub use self::unshared::{Apart, Kind as ApartKind};
+use crate::Doors;
+use crate::calls::settle;
+use crate::forwarded::{Call, Reply, Then, Unsent};
 
 /// A node-local object attached to a message: its index among the message's objects, the sender's descriptor
 /// number and its in-flight placeholder id.
@@ -123,7 +122,7 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
             }
             continue;
         }
-        if likeness::is_possible(&link) {
+        if recreate::is_possible(&link) {
             copies.push((private.index, private.number, link));
             continue;
         }
@@ -209,8 +208,8 @@ fn copy_all(
     let Some((index, number, link)) = copies.pop() else {
         return then(doors, call, Ok(moved));
     };
-    let copy = match likeness::is_possible(&link) {
-        true => likeness::copy,
+    let copy = match recreate::is_possible(&link) {
+        true => recreate::copy,
         false => memory::copy,
     };
     let copied = move |doors: &Arc<Doors>, call: Call, result: Result<Copied, Refusal>| match result {
@@ -397,7 +396,7 @@ impl Move {
     fn copy(&self, thing: usize, end: usize) -> Option<Result<OwnedFd, Refusal>> {
         let holding = self.first(thing, end)?;
         let copy = descriptor_of(holding.leader, holding.number as i32);
-        Some(copy.map_err(|error| Refusal::Failed(crate::sys::errno(&error))))
+        Some(copy.map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error))))
     }
 
     /// Creates the objects at home one at a time, starting at index `thing`.

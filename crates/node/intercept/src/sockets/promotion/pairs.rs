@@ -6,6 +6,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use afield_guests::sys::{errno, pairs};
 use afield_link::promotion::{CONTENTS_BYTES_MAX, Pair, PairEnd};
 use afield_link::sys::options::{self, OPTIONS};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -13,7 +14,6 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
 use super::Refusal;
 use super::peers::{Facts, Peers};
-use crate::sys::{errno, pairs};
 
 /// Returns the inodes of the pair that `socket` belongs to, with 0 for a closed end. Both ends yield the same
 /// result.

@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 
 use afield_abi::syscalls::nr;
+use afield_guests::descriptors::{Descriptor, have_descriptors_come, limit_of_files, look_up};
 use afield_link::open_files::{Info, links};
+use afield_link::sys::compare::{self, other_open_file, same_open_file};
 
 use super::Refusal;
-use super::repose::Repose;
+use super::cpu_snapshot::Repose;
 use crate::Doors;
-use crate::descriptors::{Descriptor, have_descriptors_come, limit_of_files, look_up};
-use crate::sys::compare::{self, other_open_file, same_open_file};
 
 /// An object whose descriptors are to be replaced, usually to move it to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,11 +5,11 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use afield_guests::sys::seccomp::{Answer, Listener};
+use afield_trace::{ForcedCall, OnForced, Order, Task, Waiting};
 use tracing::debug;
 
 use crate::forwarded::Call;
-use crate::sys::seccomp::{Answer, Listener};
-use crate::trace::{ForcedCall, OnForced, Order, Task, Waiting};
 use crate::{Doors, MemoryTask};
 
 /// A queue that serializes promotions and other operations that quiesce guests.

@@ -15,7 +15,7 @@ use afield_link::frame::Frame;
 use afield_link::stream::LinkError;
 use afield_link::wire::WireError;
 
-use super::kept::Notice;
+use super::kernel_cache::Notice;
 use crate::fs::lock;
 use crate::session::{Order, Shared};
 

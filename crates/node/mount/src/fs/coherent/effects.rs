@@ -7,10 +7,10 @@ use afield_abi::fuse::{
 };
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::answers::{Asked, Question};
-use super::kept::{Contents, Kept};
+use super::async_setattr;
+use super::kernel_cache::{Contents, Kept};
 use super::opens::Way;
-use super::setting;
+use super::query_cache::{Asked, Question};
 use super::state::State;
 use crate::fs::{OWN, Request, dev};
 
@@ -108,7 +108,7 @@ pub(super) fn means(request: &Request<'_>) -> Means {
             let rights = set_flag::MODE | set_flag::UID | set_flag::GID;
             match request.record::<SetAttributesRequest>() {
                 Ok(record) if record.valid & rights != 0 => Means::Rights {
-                    given: setting::gives(&record),
+                    given: async_setattr::gives(&record),
                 },
                 _ => Means::Attributes,
             }

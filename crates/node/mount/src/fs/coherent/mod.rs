@@ -7,13 +7,13 @@
 //!
 //! Regardless of its caches, the kernel sends a request when a file is opened or closed and when a symbolic
 //! link is read. The session answers such requests locally while home's earlier replies remain valid
-//! ([`opens`], [`answers`]).
+//! ([`opens`], [`query_cache`]).
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`kept`] | record of what the kernel caches; no I/O |
+//! | [`kernel_cache`] | record of what the kernel caches; no I/O |
 //! | [`opens`] | cache of open files; no I/O |
-//! | [`answers`] | cache of access checks and absent extended attributes; no I/O |
+//! | [`query_cache`] | cache of access checks and absent extended attributes; no I/O |
 //! | `attributes` | attribute cache; no I/O |
 //! | `new_files` | contents of small files written by guests; no I/O |
 //! | [`prefetch`] | cache of prefetched replies; no I/O |
@@ -29,20 +29,20 @@
 //! | [`revalidate`] | forced refresh of the kernel's attributes |
 //! | [`barrier`] | ordering of frame delivery after invalidations |
 
-pub mod answers;
+mod async_setattr;
 mod attributes;
 pub mod barrier;
 mod effects;
-pub mod kept;
+mod file_handles;
+pub mod kernel_cache;
 pub mod listing;
 mod new_files;
 pub mod notifier;
-mod numbers;
 pub mod opens;
 pub mod prefetch;
+pub mod query_cache;
 mod replies;
 pub mod revalidate;
-mod setting;
 mod state;
 mod status;
 mod touched;
@@ -64,18 +64,17 @@ use zerocopy::IntoBytes;
 
 use super::connections::{self, ConnectionSet};
 use super::owners::Owner;
-use super::prefetch as early_answers;
-use super::{Files, Outcome, Request, data_reply, error_reply, lock};
-use crate::fs::looker::Looker;
+use super::{Files, Outcome, Request, data_reply, error_reply, lock, prefetch as early_answers};
+use crate::fs::revalidator::Looker;
 use crate::session::Shared;
-use answers::Question;
 use effects::{Means, means};
-use kept::Notice;
+pub(super) use file_handles::handle_at;
+use file_handles::{number_in, open_request, own_request, put_handle, translate};
+use kernel_cache::Notice;
 use notifier::{Kernel, Notices};
-pub(super) use numbers::handle_at;
-use numbers::{number_in, open_request, own_request, put_handle, translate};
 use opens::{Closing, LOCAL, Own, Way};
 use prefetch::{Answer, Brought};
+use query_cache::Question;
 use state::{Sent, State};
 use touched::Touched;
 
@@ -377,7 +376,7 @@ impl Coherent {
                 translate(state, request)?;
             }
             Opcode::ReadLink => {
-                state.kept.opened(node, kept::Contents::Target);
+                state.kept.opened(node, kernel_cache::Contents::Target);
                 if let Some(target) = state.links.get(&node) {
                     return Ok(Some(Outcome::Reply(data_reply(unique, &[target]))));
                 }

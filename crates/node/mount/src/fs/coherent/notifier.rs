@@ -3,15 +3,15 @@
 //! `FUSE_NOTIFY_INC_EPOCH` is not used, because the kernel would drop the directory entries of the sandbox's
 //! mount points.
 
-use afield_abi::fuse::{EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyInvalidateNode, ReplyHeader};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
+use afield_abi::fuse::{EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyInvalidateNode, ReplyHeader};
+use afield_guests::sys::namespaces;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::kept::Notice;
-use crate::sys::namespaces;
+use super::kernel_cache::Notice;
 
 /// The descriptors that the notifier thread uses to invalidate kernel caches.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Notices {
     pub devices: Vec<OwnedFd>,
     /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
     pub telling: OwnedFd,
-    /// The channel to the revalidation helper ([`Looker`](crate::fs::looker::Looker)).
+    /// The channel to the revalidation helper ([`Looker`](crate::fs::revalidator::Looker)).
     pub looker: OwnedFd,
 }
 

@@ -13,10 +13,9 @@ use afield_link::prefetch;
 use afield_link::sharing::ALIAS_PREFIX;
 use zerocopy::IntoBytes;
 
-use super::answers;
 use super::listing::Listing;
 use super::opens::Way;
-use super::status;
+use super::{query_cache, status};
 use crate::fs::Request;
 
 /// Maximum number of prefetched replies.
@@ -52,7 +51,7 @@ pub enum Question {
         directory: bool,
     },
     /// An access check or extended attribute lookup on an inode.
-    Of(u64, answers::Question),
+    Of(u64, query_cache::Question),
     /// A complete listing of a directory.
     Names(u64),
 }
@@ -74,9 +73,9 @@ impl Question {
             },
             prefetch::Question::Status { node } => Self::Status(node),
             prefetch::Question::Attributes { node } => Self::Attributes(node),
-            prefetch::Question::Access { node, mask } => Self::Of(node, answers::Question::Access(mask)),
+            prefetch::Question::Access { node, mask } => Self::Of(node, query_cache::Question::Access(mask)),
             prefetch::Question::Extended { node, name } => {
-                Self::Of(node, answers::Question::Extended(name.into()))
+                Self::Of(node, query_cache::Question::Extended(name.into()))
             }
         }
     }
@@ -97,7 +96,7 @@ impl Question {
                 executes: way.flags & OPEN_FOR_EXECUTION != 0,
                 directory: way.directory,
             }),
-            _ => answers::Question::of(request).map(|question| Self::Of(node, question)),
+            _ => query_cache::Question::of(request).map(|question| Self::Of(node, question)),
         }
     }
 

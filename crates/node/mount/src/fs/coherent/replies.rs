@@ -12,7 +12,7 @@ use afield_link::stream::LinkError;
 use zerocopy::FromBytes;
 
 use super::effects::{Means, note_entry, note_listing};
-use super::kept::{Contents, Notice};
+use super::kernel_cache::{Contents, Notice};
 use super::opens::Way;
 use super::state::{LINKS_BYTES_MAX, State};
 use super::touched::Touched;

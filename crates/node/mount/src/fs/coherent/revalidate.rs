@@ -1,5 +1,5 @@
 //! Refreshes a file's attributes in the node's kernel. A helper in the sandbox looks the file up
-//! ([`crate::fs::looker`]), and this module answers the lookup.
+//! ([`crate::fs::revalidator`]), and this module answers the lookup.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -10,7 +10,7 @@ use zerocopy::IntoBytes;
 
 use super::Coherent;
 use crate::fs::connections::connection_of;
-use crate::fs::looker::{LOOK_PREFIX, Looker};
+use crate::fs::revalidator::{LOOK_PREFIX, Looker};
 use crate::fs::{Outcome, Request, data_reply, lock};
 
 /// The state of the revalidation helper and its current lookup.

@@ -9,15 +9,15 @@ use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{After, EMPTY, PLAIN};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::answers::{Answers, Question};
+use super::async_setattr::Given;
 use super::attributes::Settled;
 use super::effects::Means;
-use super::kept::Kept;
+use super::kernel_cache::Kept;
 use super::listing::Listing;
 use super::new_files::Drafts;
 use super::opens::Opens;
 use super::prefetch::{self, Brought, Early};
-use super::setting::Given;
+use super::query_cache::{Answers, Question};
 use super::status::Births;
 use super::touched::Touched;
 

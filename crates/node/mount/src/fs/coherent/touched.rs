@@ -5,7 +5,7 @@ use afield_abi::fuse::{CopyRangeRequest, LinkRequest, Opcode, OpenRequest, Write
 
 use super::Means;
 use super::attributes::Settled;
-use super::kept::Kept;
+use super::kernel_cache::Kept;
 use super::prefetch::{Brought, Early};
 use crate::fs::Request;
 

@@ -18,7 +18,7 @@
 //! asynchronous, and are split so that other traffic can pass. It substitutes for a larger kernel read-ahead,
 //! which an unprivileged user cannot configure.
 
-mod known;
+mod manifest;
 mod pool;
 mod queue;
 mod readahead;
@@ -37,14 +37,14 @@ use afield_abi::fuse::{
 use afield_link::contents::{self, Hash, PIECE_BYTES, Told, hash};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::stream::LinkError;
+use afield_store::Store;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::home::Asked;
 use super::{Pending, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::{self, Shared};
-use crate::store::Store;
-use known::Known;
+use manifest::Known;
 use pool::Pool;
 use queue::Queue;
 

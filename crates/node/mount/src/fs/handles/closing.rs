@@ -6,13 +6,13 @@
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use afield_guests::descriptors::has_node;
+use afield_link::sys::compare::same_table;
 use afield_link::wire::HandleOp;
 
 use super::operations::Operation;
-use crate::descriptors::has_node;
 use crate::fs::{Outcome, error_reply, lock};
 use crate::session::{self, Shared};
-use crate::sys::compare::same_table;
 
 type Look = Box<dyn FnOnce() + Send>;
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{RequestHeader, WriteReply, WriteRequest};
+use afield_guests::sys::process;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use tracing::debug;
@@ -20,7 +21,6 @@ use super::operations::Operation;
 use super::{Asked, What};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
-use crate::sys::process;
 
 /// How long a file's cached pages survive the arrival of other files' pages. A program may need several
 /// mapped files at once.

@@ -18,12 +18,12 @@
 
 mod closing;
 mod hidden;
-mod known;
 mod mapped;
 mod open;
 mod operations;
 mod replies;
 pub mod streams;
+mod table;
 
 use std::sync::Arc;
 
@@ -32,29 +32,27 @@ use afield_abi::fuse::{
     POLL_SCHEDULE_NOTIFY, PollReply, PollRequest, READ_LOCK_OWNER, ReadRequest, RequestHeader,
     SYNC_DATA_ONLY, SeekRequest, SetAttributesRequest, SyncRequest, WriteReply, WriteRequest, set_flag,
 };
+use afield_guests::descriptors::current_call;
+use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use zerocopy::{FromBytes, IntoBytes};
 
-pub use hidden::hidden_entry;
-pub use known::{Handles, Look, look_of};
-pub use operations::{send_operation, send_operation_lent, send_operation_with};
-pub use replies::{raise_signals, replied};
-
-use hidden::hidden;
-use known::poll_events;
-use open::{open_known, open_special, release, without_caller};
-use operations::{Operation, follow_seek, is_positional, is_rest};
-use streams::{How, Read};
-
 use super::page_snapshots::Filling;
 use super::terminal::{Transfer, legacy_transfer};
 use super::{Driver, HANDLE, HIDDEN, Outcome, Pending, Request, TRANSFER_BYTES_MAX, data_reply, error_reply};
-use crate::descriptors::current_call;
 use crate::facts::Concern;
 use crate::leases::Lease;
 use crate::session::{Shared, is_status_call};
-use crate::sys::memory;
+use hidden::hidden;
+pub use hidden::hidden_entry;
+use open::{open_known, open_special, release, without_caller};
+use operations::{Operation, follow_seek, is_positional, is_rest};
+pub use operations::{send_operation, send_operation_lent, send_operation_with};
+pub use replies::{raise_signals, replied};
+use streams::{How, Read};
+use table::poll_events;
+pub use table::{Handles, Look, look_of};
 
 /// A FUSE request that awaits the deputy's reply.
 #[derive(Debug)]
@@ -185,7 +183,7 @@ impl Driver for Handles {
 }
 
 /// Allocates a shared memory buffer for a read or write, if the object is a stream.
-fn lend(shared: &Shared, known: known::Known, length: usize) -> Option<Lease> {
+fn lend(shared: &Shared, known: table::Known, length: usize) -> Option<Lease> {
     shared.leases.as_ref().filter(|_| known.stream)?.lend(length)
 }
 
@@ -469,7 +467,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
         Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
             let request: LockRequest = read(body)?;
             let mut marked = [header.as_bytes(), body].concat();
-            super::home::changes::mark_description_lock(tid, &mut marked);
+            super::home::annotate::mark_description_lock(tid, &mut marked);
             let operation = Operation {
                 argument: match opcode {
                     Opcode::GetLock => 0,
@@ -577,7 +575,7 @@ fn ioctl(
                 Ok(()) => send(shared, &data),
                 Err(error) => shared
                     .files
-                    .reply(&error_reply(unique, crate::sys::errno(&error))),
+                    .reply(&error_reply(unique, afield_guests::sys::errno(&error))),
             }
         }));
     }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use afield_abi::fuse::{AttributesReply, Opcode, OpenReply, ReleaseRequest, RequestHeader, open_reply_flag};
+use afield_guests::descriptors::current_call;
+use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, NODE_HANDLE};
 use tracing::debug;
@@ -11,11 +13,9 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::mapped::write_stored;
 use super::operations::Operation;
 use super::{Asked, What};
-use crate::descriptors::current_call;
 use crate::facts::{Concern, Question};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
 use crate::session::Shared;
-use crate::sys::memory;
 
 /// Serves a request that has no caller, or whose caller init is still setting up as a guest.
 pub(super) fn without_caller(
@@ -148,7 +148,7 @@ pub(super) fn open_special(
                     Ok(()) => send(shared, u64::from_ne_bytes(asked)),
                     Err(error) => shared
                         .files
-                        .reply(&error_reply(unique, crate::sys::errno(&error))),
+                        .reply(&error_reply(unique, afield_guests::sys::errno(&error))),
                 }
             }));
         }

@@ -1,12 +1,12 @@
 //! Sends operations on home-side objects, for both FUSE requests and intercepted system calls.
 
+use afield_guests::descriptors::current_call;
 use afield_link::frame::Kind;
 use afield_link::wire::{HandleHeader, HandleOp};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::known::Known;
-use crate::descriptors::current_call;
+use super::table::Known;
 use crate::leases::Lease;
 use crate::session::Shared;
 

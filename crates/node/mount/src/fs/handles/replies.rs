@@ -6,18 +6,18 @@ use afield_abi::fuse::{
     Attributes, AttributesReply, FileLock, FileSystemReply, IoctlReply, SeekReply, Statx, StatxReply,
     StatxTime, WriteReply,
 };
+use afield_guests::sys::{memory, signals};
 use afield_link::stream::LinkError;
-use afield_link::wire::{self, HandleReply, RESTART, WireError, note};
+use afield_link::wire::{self, HandleReply, RESTART, WireError, reply_flags};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{data_reply, error_reply};
-use super::known::{Known, poll_events};
 use super::open::open_reply;
+use super::table::{Known, poll_events};
 use super::{Asked, What, look_of, mapped, poll_reply};
 use crate::leases::Lease;
 use crate::session::{Correction, Order, STAT_BYTES, Shared};
-use crate::sys::{memory, signals};
 
 /// Completes a request on a home-side object with the deputy's reply.
 pub fn replied(
@@ -59,7 +59,7 @@ pub fn replied(
         if is_rest {
             files.handles.streams.keep_failure(request.handle, errno);
         }
-        if !is_rest || notes & note::SOCKET == 0 {
+        if !is_rest || notes & reply_flags::SOCKET == 0 {
             raise_signals(shared, (request.pid, request.tid), notes);
         }
         // `tcdrain` is not restarted after a signal.
@@ -204,7 +204,7 @@ pub fn replied(
                 shared.with_memory(Box::new(move |shared| {
                     let reply = match memory::write(tid, place, &data) {
                         Ok(()) => data_reply(unique, &[answer.as_bytes()]),
-                        Err(error) => error_reply(unique, crate::sys::errno(&error)),
+                        Err(error) => error_reply(unique, afield_guests::sys::errno(&error)),
                     };
                     shared.files.reply(&reply);
                 }));
@@ -281,8 +281,8 @@ pub(super) fn give_status(
 /// Raises the `SIGPIPE` or `SIGXFSZ` that home's kernel raised for a failed write, which FUSE does not do.
 pub fn raise_signals(shared: &Shared, (pid, tid): (u32, i32), notes: u32) {
     for (signal, note) in [
-        (libc::SIGPIPE, note::PIPE_SIGNAL),
-        (libc::SIGXFSZ, note::SIZE_SIGNAL),
+        (libc::SIGPIPE, reply_flags::PIPE_SIGNAL),
+        (libc::SIGXFSZ, reply_flags::SIZE_SIGNAL),
     ] {
         if notes & note == 0 {
             continue;

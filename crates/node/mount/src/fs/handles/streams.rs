@@ -18,6 +18,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_abi::sockets::is_told_once;
+use afield_guests::sys::sockets::{discard, peek};
 use afield_link::fd_channel::Connection;
 use afield_link::stream::LinkError;
 use afield_link::streams::{self, NOT_HERE};
@@ -29,7 +30,6 @@ use self::flow::{BROKEN, Flow, Here, Parked};
 use super::operations::Operation;
 use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
-use crate::sys::sockets::{discard, peek};
 
 /// Maximum size of one direct read from a socket that home has handed over. The next two constants limit the
 /// number and size of pooled read buffers.

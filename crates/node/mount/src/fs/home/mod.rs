@@ -1,8 +1,8 @@
 //! The FUSE driver for home's tree. Forwards requests to home's file service and passes the replies to the
 //! kernel.
 
+pub(super) mod annotate;
 mod cgroup;
-pub(super) mod changes;
 mod early_locks;
 mod forgets;
 mod locked_files;
@@ -19,11 +19,13 @@ use afield_abi::fuse::{
     FlushRequest, Opcode, OpenReply, OpenRequest, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest,
     ReplyHeader, RequestHeader, WriteReply, WriteRequest, init_flag, open_reply_flag, write_flag,
 };
+use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::process;
 use afield_link::frame::{FILE_ID, Kind};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
-use self::changes::{
+use self::annotate::{
     cuts_for_reading, directory_lock, drops_lock, mark_description_lock, mark_directory, set_caller,
     share_read, share_write,
 };
@@ -41,8 +43,6 @@ use super::owners::{Ids, Owner, Owners};
 use super::write_behind::{Closing, Course};
 use super::{Driver, Files, INIT, Outcome, Pending, Request, contents, dev, lock, prefetch, proc};
 use crate::session::Shared;
-use crate::sys::inodes::fuse_node;
-use crate::sys::process;
 
 /// The FUSE driver for home's file tree.
 #[derive(Debug)]

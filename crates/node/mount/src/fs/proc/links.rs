@@ -1,6 +1,7 @@
 //! Parses the paths of descriptor links in `/proc`.
 
-use crate::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::descriptors::HIDDEN_DIRECTORY;
+
 use crate::fs::handles::HIDDEN_PROC;
 
 /// Returns the pid and descriptor number if `path` names a descriptor link in `/proc` or `/dev/fd`.

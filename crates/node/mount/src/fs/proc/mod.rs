@@ -17,12 +17,12 @@ use std::sync::{Arc, Mutex};
 use afield_abi::fuse::{
     Attributes, AttributesReply, EntryReply, Opcode, ROOT_NODE, ReadRequest, RequestHeader,
 };
+use afield_guests::descriptors::{CurrentCall, HIDDEN_DIRECTORY, current_call};
+use afield_guests::sys::memory;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Driver, Outcome, PROC, Request, data_reply, error_reply, lock};
-use crate::descriptors::{CurrentCall, HIDDEN_DIRECTORY, current_call};
 use crate::session::{Correction, Order, Shared};
-use crate::sys::memory;
 pub use links::descriptor_of_link;
 pub use merge::Merged;
 
@@ -528,7 +528,7 @@ fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result
         } else {
             match shown(shared, pid, NODES[name]) {
                 Ok(target) => data_reply(unique, &[&target]),
-                Err(error) => error_reply(unique, crate::sys::errno(&error)),
+                Err(error) => error_reply(unique, afield_guests::sys::errno(&error)),
             }
         };
         shared.files.reply(&reply);

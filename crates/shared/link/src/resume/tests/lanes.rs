@@ -195,7 +195,7 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
 /// memory bounds.
 #[test]
 fn garbage_is_an_error_or_a_frame() {
-    let mut random = super::world::Random::new(5);
+    let mut random = super::simulator::Random::new(5);
     for _ in 0..5_000 {
         let limits = Limits {
             window_bytes: 20_000,

@@ -1,3 +1,3 @@
 mod lanes;
 mod simulation;
-mod world;
+mod simulator;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::super::Limits;
-use super::world::{Faults, HOME, NODE, Random, World};
+use super::simulator::{Faults, HOME, NODE, Random, World};
 
 /// Prints the seed when a run panics.
 struct Named(u64);

@@ -1,0 +1,75 @@
+//! How a configured node is reached.
+
+use std::fmt;
+
+use afield_proto::place::{Place, Shell, is_ssh};
+
+/// Default idle time after which a node started by a launch command is released.
+pub const IDLE_SECONDS: u32 = 60;
+
+/// The method of reaching a configured node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Way {
+    /// A network address: `HOST:PORT` or `ssh://[USER@]HOST[:PORT]`.
+    Address(String),
+    /// A launch command whose standard streams connect to a shell on the node.
+    Command {
+        /// The program and its arguments.
+        words: Vec<String>,
+        /// Number of node instances that the command provides.
+        count: u32,
+        /// Seconds without a job after which an instance is released.
+        idle_seconds: u32,
+    },
+}
+
+impl Way {
+    /// Returns the node's location, or `None` for a TCP address, which also needs a trusted key. `instance`
+    /// selects among a launch command's nodes, starting at 1.
+    pub fn place(&self, instance: u32) -> Option<Place> {
+        match self {
+            Self::Address(url) if is_ssh(url) => Some(Place::Ssh(url.clone())),
+            Self::Address(_) => None,
+            Self::Command {
+                words, idle_seconds, ..
+            } => Some(Place::Shell(Shell {
+                words: words.clone(),
+                instance,
+                idle_seconds: *idle_seconds,
+            })),
+        }
+    }
+
+    /// Returns the number of node instances that this entry provides.
+    pub fn count(&self) -> u32 {
+        match self {
+            Self::Address(_) => 1,
+            Self::Command { count, .. } => *count,
+        }
+    }
+
+    /// Returns this entry's keys and values in configuration file syntax.
+    pub fn lines(&self) -> Vec<(&'static str, String)> {
+        match self {
+            Self::Address(address) => vec![("address", toml::Value::from(address.as_str()).to_string())],
+            Self::Command {
+                words,
+                count,
+                idle_seconds,
+            } => vec![
+                ("command", toml::Value::from(words.clone()).to_string()),
+                ("count", count.to_string()),
+                ("idle_seconds", idle_seconds.to_string()),
+            ],
+        }
+    }
+}
+
+impl fmt::Display for Way {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => formatter.write_str(address),
+            Self::Command { words, .. } => write!(formatter, "`{}`", words.join(" ")),
+        }
+    }
+}

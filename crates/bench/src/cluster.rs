@@ -1,0 +1,227 @@
+//! A temporary cluster for benchmarks: nodes behind delaying relays, and a home that trusts them. Keys,
+//! configuration and caches live in a private directory.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+
+use afield_proto::runtime::RuntimeDir;
+
+use crate::delay::Line;
+use crate::spread::Limit;
+use crate::{Failure, command, own_program, program};
+
+/// Name of the default benchmark node in home's configuration.
+pub const NAME: &str = "far";
+
+/// Write size, in bytes, of the plain TCP copy used as a baseline.
+const BLOCK_BYTES: usize = 256 << 10;
+
+/// A child process that is killed on drop.
+pub struct Program(Child);
+
+impl Program {
+    /// Spawns `command` and waits for its first line of output.
+    pub fn start(mut command: Command) -> Result<(Self, String), Failure> {
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map_err(Failure::own)?;
+        let mut program = Self(child);
+        let mut line = String::new();
+        if let Some(output) = program.0.stdout.take() {
+            BufReader::new(output)
+                .read_line(&mut line)
+                .map_err(Failure::own)?;
+        }
+        match line.trim_end() {
+            "" => Err(Failure::own(format!("{command:?} did not start"))),
+            line => Ok((program, line.to_owned())),
+        }
+    }
+
+    /// Starts a delaying relay to `target` and returns it with its listening address.
+    pub fn relay(target: &str, line: Line) -> Result<(Self, String), Failure> {
+        let mut command = Command::new(own_program()?);
+        let microseconds = line.delay.as_micros().to_string();
+        command.args(["bench-delay", "127.0.0.1:0", target, &microseconds]);
+        command.args(line.rate.map(|rate| rate.to_string()));
+        Self::start(command)
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A temporary benchmark cluster. Dropping it kills its nodes and relays and removes their directory.
+pub struct Far {
+    /// The simulated link between home and each node.
+    pub line: Line,
+    place: PathBuf,
+    /// The relay and the daemon of each node, in drop order.
+    nodes: Vec<[Program; 2]>,
+}
+
+impl Far {
+    /// Creates a home with one node.
+    pub fn new(line: Line) -> Result<Self, Failure> {
+        let mut far = Self::alone(line)?;
+        far.add(NAME, None)?;
+        Ok(far)
+    }
+
+    /// Creates a home without nodes.
+    pub fn alone(line: Line) -> Result<Self, Failure> {
+        let place = std::env::temp_dir().join(format!("afield-bench-far-{}", std::process::id()));
+        fs::create_dir_all(place.join("home")).map_err(Failure::own)?;
+        Ok(Self {
+            line,
+            place,
+            nodes: Vec::new(),
+        })
+    }
+
+    /// Starts another node. With a `limit`, the node gets a share of this machine's CPU and its guests run at
+    /// normal priority instead of yielding to other processes.
+    pub fn add(&mut self, name: &str, limit: Option<&Limit>) -> Result<(), Failure> {
+        let place = &self.place;
+        fs::create_dir_all(place.join(name)).map_err(Failure::own)?;
+        let key = |side| said(side_command(place, side, &["key", "--fingerprint"])?);
+        let (home_key, node_key) = (key("home")?, key(name)?);
+        let mut admit = side_command(place, name, &["trust", "admit", &home_key])?;
+        if limit.is_some() {
+            admit.args(["--options", "priority=normal"]);
+        }
+        said(admit)?;
+        let mut words = program(["node", "--listen", "127.0.0.1:0"]);
+        words.insert(0, own_program()?);
+        let mut daemon = command(&limit.map_or(words.clone(), |limit| limit.around(&words)));
+        enter(place, name, &mut daemon);
+        let (node, said_first) = Program::start(daemon)?;
+        let address = said_first.strip_prefix("listening on ").unwrap_or(&said_first);
+        let (relay, relayed) = Program::relay(address, self.line)?;
+        self.nodes.push([relay, node]);
+        let trust = side_command(place, "home", &["trust", "add", name, &relayed, &node_key])?;
+        said(trust).map(drop)
+    }
+
+    /// Sets the environment of `command` so that it uses this cluster's home.
+    pub fn enter(&self, command: &mut Command) {
+        enter(&self.place, "home", command);
+    }
+
+    /// Returns the runtime directory of the cluster's home agent.
+    pub fn runtime(&self) -> RuntimeDir {
+        RuntimeDir::at(self.place.join("home/run"))
+    }
+
+    /// Removes the node's content cache and, if `asked` is set, the file access history that home uses for
+    /// prefetching.
+    pub fn forget(&self, asked: bool) -> io::Result<()> {
+        let kept = fs::remove_dir_all(self.place.join(NAME).join("kept"));
+        let noted = match asked {
+            true => fs::remove_file(self.place.join("home/asked")),
+            false => Ok(()),
+        };
+        for removed in [kept, noted] {
+            match removed {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Far {
+    fn drop(&mut self) {
+        // If this fails, the idle agent eventually exits by itself.
+        let _ = side_command(&self.place, "home", &["agent", "stop", "--force"]).and_then(said);
+        self.nodes.clear();
+        let _ = fs::remove_dir_all(&self.place);
+    }
+}
+
+/// Points the configuration, runtime and cache paths of `command` into the directory of `side` (home or a
+/// node).
+fn enter(place: &Path, side: &str, command: &mut Command) {
+    let side = place.join(side);
+    command
+        .env("XDG_CONFIG_HOME", &side)
+        .env("AFIELD_RUNTIME_DIR", side.join("run"))
+        .env("AFIELD_CONTENTS_DIRECTORY", side.join("kept"))
+        .env("AFIELD_FILES_ASKED", side.join("asked"));
+}
+
+fn side_command(place: &Path, side: &str, words: &[&str]) -> Result<Command, Failure> {
+    let program: OsString = own_program()?;
+    let mut command = Command::new(program);
+    command.args(words);
+    enter(place, side, &mut command);
+    Ok(command)
+}
+
+/// Runs `command` and returns its trimmed standard output.
+fn said(mut command: Command) -> Result<String, Failure> {
+    let output = command
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(Failure::own)?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
+        false => Err(Failure::own(format!("{command:?} ended with {}", output.status))),
+    }
+}
+
+/// Returns the nanoseconds needed to send `bytes` over the simulated link and receive an acknowledgement. If
+/// `into` is given, this includes writing the data to that file and syncing it.
+pub fn copy(bytes: u64, line: Line, mut into: Option<File>) -> io::Result<f64> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let target = listener.local_addr()?.to_string();
+    let (_relay, address) = Program::relay(&target, line).map_err(io::Error::other)?;
+    let taker = std::thread::spawn(move || -> io::Result<()> {
+        let (mut socket, _) = listener.accept()?;
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut left = bytes;
+        while left > 0 {
+            match socket.read(&mut block)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => {
+                    if let Some(file) = &mut into {
+                        file.write_all(&block[..count])?;
+                    }
+                    left -= (count as u64).min(left);
+                }
+            }
+        }
+        if let Some(file) = into {
+            file.sync_all()?;
+        }
+        socket.write_all(&[1])
+    });
+    let mut socket = TcpStream::connect(&address)?;
+    let block = vec![7; BLOCK_BYTES];
+    let start = Instant::now();
+    let mut left = bytes;
+    while left > 0 {
+        let count = (block.len() as u64).min(left);
+        socket.write_all(&block[..count as usize])?;
+        left -= count;
+    }
+    socket.read_exact(&mut [0])?;
+    let time = start.elapsed().as_nanos() as f64;
+    match taker.join() {
+        Ok(result) => result.map(|()| time),
+        Err(_) => Err(io::Error::other("the receiver failed")),
+    }
+}

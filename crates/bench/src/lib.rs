@@ -1,0 +1,516 @@
+//! `afield bench`: measures afield's overhead, comparing each result with a baseline from the same run.
+//!
+//! This binary provides the workloads itself (`afield bench-work NAME`). Native and remote runs alternate, so
+//! that drift in machine speed affects both. Rely on medians and ratios; single measurements on a shared
+//! machine mean little.
+
+mod baseline;
+mod between_nodes;
+mod cluster;
+mod delay;
+mod figure;
+mod files;
+mod link;
+mod messages;
+mod migration;
+mod project;
+mod rpc;
+mod sealed;
+mod sockets;
+mod spread;
+mod stop;
+mod sys;
+mod work;
+
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::num::NonZeroU64;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+
+pub use between_nodes::exchange;
+use cluster::Far;
+pub use delay::{Line, relay_with_delay};
+use figure::{Figure, Unit};
+use files::Files;
+pub use migration::hold;
+use project::Project;
+use sockets::Side;
+pub use sockets::relay_to;
+pub use work::do_work;
+
+/// Why a benchmark failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// A request for a lock or a mailbox failed.
+    #[error(transparent)]
+    Hub(#[from] afield_client::Error),
+    /// Any other failure, as a message for the user.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Failure {
+    fn own(message: impl std::fmt::Display) -> Self {
+        Self::Other(message.to_string())
+    }
+}
+
+/// The user's settings, for the benchmarks that talk to the agent directly.
+pub trait Configuration {
+    /// Returns the agent's runtime directory.
+    fn runtime(&self) -> Result<RuntimeDir, Failure>;
+
+    /// Resolves the argument of `--on`, and returns it with the agent's runtime directory. Returns `None` if
+    /// the argument does not name a single node.
+    fn node(&self, on: &str) -> Result<Option<(Place, RuntimeDir)>, Failure>;
+}
+
+/// Options of `afield bench`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Names: null cpu pipe futex stat open write fork start make stop, and of sockets\n\
+                  requests requests-recv requests-threads accept send receive ping1 ping4k ping64k, and of\n\
+                  the link alone link-ping link-bulk link-calls link-resume.\n\
+                  Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
+                  status grep cold-tree cold-walk print input read fill random storm), rpc, messages, move, spread.\n\n\
+                  Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
+)]
+pub struct Bench {
+    /// Benchmarks [default: all]
+    #[arg(value_name = "NAME", hide_possible_values = true)]
+    pub names: Vec<Name>,
+    /// Node to measure on [default: embedded]
+    #[arg(long, value_name = "NODE")]
+    pub on: Option<String>,
+    /// Use private nodes with this one-way delay: files, sockets, messages
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=1000))]
+    pub delay: Option<u32>,
+    /// With --delay: bandwidth limit per direction, in Mbit/s
+    #[arg(long, value_name = "MBIT", requires = "delay", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub rate: Option<u32>,
+    /// Pairs of runs
+    #[arg(long, default_value_t = 7, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub runs: u32,
+    /// For `spread`: number of nodes [default: 1, 2 and 4 in turn]
+    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub nodes: Option<u32>,
+    /// For `spread`: number of source files, each taking almost a second to compile
+    #[arg(long, hide = true, default_value_t = 24, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub files: u32,
+    /// Print a JSON array
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A benchmark name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Name {
+    /// Forwarded null call, against an 80-byte ping-pong between two processes over the same transport
+    Null,
+    /// CPU-bound loop, against a native run
+    Cpu,
+    /// Ping-pong over private pipes between two guests
+    Pipe,
+    /// Ping-pong over a futex between two threads of a guest
+    Futex,
+    /// Repeated `stat` of one file
+    Stat,
+    /// Open, read 4 KiB, close
+    Open,
+    /// Writes of 4 KiB to a file
+    Write,
+    /// fork, exit and wait
+    Fork,
+    /// Start of `true` against fork and exec of `true`
+    Start,
+    /// `make -j2` of a small C project (needs make and cc)
+    Make,
+    /// How long a process keeps running after SIGSTOP
+    Stop,
+    /// Requests to a server, 64 bytes each way, over 16 connections
+    Requests,
+    /// Like `requests`, but the server uses `recv`/`send`, not `read`/`write`
+    RequestsRecv,
+    /// Like `requests`, with a server thread per connection
+    RequestsThreads,
+    /// Sequential connections to a server, with one request each
+    Accept,
+    /// 256 MiB from a server, in writes of 64 KiB
+    Send,
+    /// 256 MiB to a server, in reads of 64 KiB
+    Receive,
+    /// Ping-pong of 1 byte with a native echo server
+    Ping1,
+    /// 4 KiB TCP ping-pong
+    Ping4k,
+    /// 64 KiB TCP ping-pong
+    Ping64k,
+    /// 64-byte ping-pong over the encrypted link, against TCP
+    LinkPing,
+    /// 512 MiB one way over the link, in frames of 256 KiB
+    LinkBulk,
+    /// Calls of 64 bytes over the link, 1,000 at a time
+    LinkCalls,
+    /// Time from connection loss to the next reply, against a plain TCP connect
+    LinkResume,
+    /// Per-stage latency of a null RPC to the node (only if named)
+    Rpc,
+    /// Messages and locks against a ping-pong and redis (only if named)
+    Messages,
+    /// Move of an idle or writing process of 16 MiB to 1 GiB between nodes, against a plain copy (only if
+    /// named)
+    Move,
+    /// `make` spread over up to four CPU-limited nodes, against local `make` with equal CPU, distcc and
+    /// icecc; also syscall overhead at home (only if named)
+    Spread,
+    /// All file benchmarks (only if named)
+    Files,
+    /// `true` including session setup, on a node with cold caches
+    Session,
+    /// Warm start of `python3`
+    Python,
+    /// Start of `python3` with cold caches, in an existing session
+    ColdPython,
+    /// Shell script of 40 processes, warm
+    Script,
+    /// `cc -c` of a small file, warm
+    Compile,
+    /// Like `compile`, with four times the code
+    LongCompile,
+    /// `cc -c` of a small file with cold caches
+    ColdCompile,
+    /// `tar -x` of 2,000 small files
+    Untar,
+    /// `git status` of 2,000 files, warm
+    Status,
+    /// `grep -r` through 2,000 files, warm
+    Grep,
+    /// `grep -r` through 2,000 files with cold caches
+    ColdTree,
+    /// `find` through 500 directories with cold caches
+    ColdWalk,
+    /// A million numbers printed into a pipe
+    Print,
+    /// 10 MB read from a pipe
+    Input,
+    /// Sequential read of a new 1 GiB file
+    Read,
+    /// Write and `fsync` a 1 GiB file
+    Fill,
+    /// 2,000 random uncached 4 KiB reads
+    Random,
+    /// Create, stat, rename and remove 500 files
+    Storm,
+}
+
+impl Name {
+    /// Returns the benchmark's command-line name.
+    fn text(self) -> String {
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
+    }
+
+    /// Returns the names of the benchmark's baselines, in measurement order.
+    fn floors(self) -> &'static [&'static str] {
+        match self {
+            Self::Null => &["ping-pong over the transport"],
+            Self::Start => &["fork and exec"],
+            _ if self.is_stream() => &["copy over the link", "native"],
+            Self::LinkBulk => &["TCP", "TCP with AES", "link without encryption"],
+            _ if self.is_link() => &["TCP", "link without encryption"],
+            _ if self.has_sockets() => &["relay", "native"],
+            _ => &["native"],
+        }
+    }
+
+    fn unit(self) -> Unit {
+        match self {
+            Self::Requests | Self::RequestsRecv | Self::RequestsThreads | Self::Accept | Self::LinkCalls => {
+                Unit::PerSecond
+            }
+            Self::Send | Self::Receive | Self::LinkBulk => Unit::BytesPerSecond,
+            _ => Unit::Nanoseconds,
+        }
+    }
+
+    fn is_ping(self) -> bool {
+        matches!(self, Self::Ping1 | Self::Ping4k | Self::Ping64k)
+    }
+
+    /// Returns whether the benchmark reads or writes a whole file sequentially.
+    fn is_stream(self) -> bool {
+        matches!(self, Self::Read | Self::Fill)
+    }
+
+    /// The benchmarks that [`Files`](Self::Files) expands to.
+    const FILES: &[Self] = &[
+        Self::Session,
+        Self::Python,
+        Self::ColdPython,
+        Self::Script,
+        Self::Compile,
+        Self::LongCompile,
+        Self::ColdCompile,
+        Self::Untar,
+        Self::Status,
+        Self::Grep,
+        Self::ColdTree,
+        Self::ColdWalk,
+        Self::Print,
+        Self::Input,
+        Self::Read,
+        Self::Fill,
+        Self::Random,
+        Self::Storm,
+    ];
+
+    /// Returns whether the benchmark runs only when named explicitly.
+    fn is_special(self) -> bool {
+        matches!(
+            self,
+            Self::Rpc | Self::Messages | Self::Move | Self::Spread | Self::Files
+        ) || Self::FILES.contains(&self)
+    }
+
+    fn is_link(self) -> bool {
+        matches!(
+            self,
+            Self::LinkPing | Self::LinkBulk | Self::LinkCalls | Self::LinkResume
+        )
+    }
+
+    fn has_sockets(self) -> bool {
+        !self.is_link() && (self.is_ping() || self.unit() != Unit::Nanoseconds)
+    }
+}
+
+/// Runs the selected benchmarks and prints the results.
+pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), Failure> {
+    let names = if options.names.is_empty() {
+        let figures = Name::value_variants().iter().copied();
+        figures.filter(|name| !name.is_special()).collect()
+    } else {
+        let all = |name: &Name| match name {
+            Name::Files => Name::FILES.to_vec(),
+            name => vec![*name],
+        };
+        options.names.iter().flat_map(all).collect::<Vec<_>>()
+    };
+    let of_files = names.iter().filter(|name| Name::FILES.contains(name)).count();
+    let can_be_far = names.iter().all(|name| {
+        Name::FILES.contains(name)
+            || name.has_sockets()
+            || matches!(name, Name::Move | Name::Spread | Name::Messages)
+    });
+    if options.delay.is_some() && (!can_be_far || options.on.is_some()) {
+        return Err(Failure::own(
+            "--delay applies only to the socket, message and file benchmarks, and starts its own nodes",
+        ));
+    }
+    if names.contains(&Name::Spread) {
+        if names.len() > 1 || options.on.is_some() {
+            return Err(Failure::own(
+                "`spread` starts its own nodes and must be run alone",
+            ));
+        }
+        let line = Line {
+            delay: Duration::from_millis(options.delay.unwrap_or(1).into()),
+            rate: None,
+        };
+        sys::note_ends();
+        return spread::bench(line, options);
+    }
+    let line = options.delay.map(|delay| Line {
+        delay: Duration::from_millis(delay.into()),
+        rate: options
+            .rate
+            .and_then(|rate| NonZeroU64::new(u64::from(rate) * 125_000)),
+    });
+    // Catch termination signals so that temporary files and processes are always cleaned up.
+    sys::note_ends();
+    if let (Some(line), [Name::Messages]) = (line, &names[..]) {
+        return between_nodes::bench(line, options.runs, options.json);
+    }
+    let far = line.map(Far::new).transpose()?;
+    let on = match &far {
+        Some(_) => cluster::NAME,
+        None => options.on.as_deref().unwrap_or("embedded"),
+    };
+    // Report a dead server or a closed output pipe as an error instead of dying of SIGPIPE.
+    afield_home_sys::signals::ignore_broken_pipes();
+    let mut output = io::stdout();
+    // Start the agent and the sandbox before any measurement.
+    if !names.iter().all(|name| name.is_link()) && options.delay.is_none() {
+        run_once(&afield(on, &[OsString::from("true")])?)?;
+    }
+    let files = (of_files > 0).then(|| Files::new(on, far.as_ref())).transpose()?;
+    let mut figures = Vec::new();
+    for name in names {
+        if name == Name::Messages {
+            messages::bench(configuration, options.runs, options.json)?;
+            continue;
+        }
+        if name == Name::Move {
+            let near = Line {
+                delay: Duration::ZERO,
+                rate: None,
+            };
+            let own = far.is_none().then(|| Far::new(near)).transpose()?;
+            if let Some(far) = far.as_ref().or(own.as_ref()) {
+                migration::bench(far, options.runs, options.json)?;
+            }
+            continue;
+        }
+        if name == Name::Rpc {
+            rpc::bench(configuration, on, options.runs, options.json)?;
+            continue;
+        }
+        let figure = match files.as_ref().filter(|_| Name::FILES.contains(&name)) {
+            Some(files) => {
+                let values = repeat(options.runs, || files.measure(name))?;
+                Figure::new(name, &files.floors(name), &values)
+            }
+            None => measure(name, on, far.as_ref(), options.runs)?,
+        };
+        if !options.json {
+            if figures.is_empty() {
+                Figure::write_head(&mut output).map_err(Failure::own)?;
+            }
+            figure.write(&mut output).map_err(Failure::own)?;
+        }
+        figures.push(figure);
+    }
+    if options.json && !figures.is_empty() {
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
+        writeln!(output, "{text}").map_err(Failure::own)?;
+    }
+    Ok(())
+}
+
+fn measure(name: Name, on: &str, far: Option<&Far>, runs: u32) -> Result<Figure, Failure> {
+    let project = (name == Name::Make)
+        .then(|| Project::new(12, 60))
+        .transpose()
+        .map_err(Failure::own)?;
+    let values = repeat(runs, || run(name, on, far, project.as_ref()))?;
+    Ok(Figure::new(name, name.floors(), &values))
+}
+
+/// Calls `measure` `runs` times, stopping with an error on a termination signal.
+fn repeat(runs: u32, measure: impl Fn() -> Result<Vec<f64>, Failure>) -> Result<Vec<Vec<f64>>, Failure> {
+    let once = |_| {
+        let values = measure();
+        match sys::is_told_to_end() {
+            true => Err(Failure::own("stopped by a signal")),
+            false => values,
+        }
+    };
+    (0..runs).map(once).collect()
+}
+
+/// Performs one run of a benchmark: first the baselines, then afield.
+fn run(name: Name, on: &str, far: Option<&Far>, project: Option<&Project>) -> Result<Vec<f64>, Failure> {
+    if name.is_link() {
+        use link::Way;
+        let ways = [Way::Raw, Way::Sealed, Way::Plain, Way::Secure].into_iter();
+        let ways = ways.filter(|way| *way != Way::Sealed || name == Name::LinkBulk);
+        let values: io::Result<_> = ways.map(|way| link::measure(name, way)).collect();
+        return values.map_err(Failure::own);
+    }
+    if name.has_sockets() {
+        let sides = [Side::Relay, Side::Native, Side::Afield].into_iter();
+        return sides.map(|side| sockets::measure(name, side, on, far)).collect();
+    }
+    if matches!(name, Name::Start | Name::Make) {
+        let words = match project {
+            Some(project) => {
+                let make = program(["make", "-s", "-j2", "-C"]).into_iter();
+                make.chain([project.directory().into()]).collect()
+            }
+            None => program(["true"]),
+        };
+        let timed = |words: &[OsString]| {
+            project.map_or(Ok(()), Project::clean).map_err(Failure::own)?;
+            time(words)
+        };
+        return Ok(vec![timed(&words)?, timed(&afield(on, &words)?)?]);
+    }
+    let command = own(name)?;
+    let away = afield(on, &command)?;
+    Ok(match name {
+        Name::Stop => vec![stop::measure(&command)?, stop::measure(&away)?],
+        Name::Null => vec![
+            baseline::ping_pong(on == "embedded").map_err(Failure::own)?,
+            report_of(&away)?,
+        ],
+        _ => vec![report_of(&command)?, report_of(&away)?],
+    })
+}
+
+fn own_program() -> Result<OsString, Failure> {
+    Ok(std::env::current_exe().map_err(Failure::own)?.into_os_string())
+}
+
+fn program<const N: usize>(words: [&str; N]) -> Vec<OsString> {
+    words.iter().map(Into::into).collect()
+}
+
+fn own(work: Name) -> Result<Vec<OsString>, Failure> {
+    Ok(vec![own_program()?, "bench-work".into(), work.text().into()])
+}
+
+/// Builds the command line that runs `command` on the node `on`. It uses `--stay`, because most workloads
+/// only wait for home and would be moved there.
+fn afield(on: &str, command: &[OsString]) -> Result<Vec<OsString>, Failure> {
+    let mut words = vec![own_program()?];
+    words.extend(["run", "--stay", "--on", on, "--"].map(OsString::from));
+    words.extend_from_slice(command);
+    Ok(words)
+}
+
+fn command(words: &[OsString]) -> Command {
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).stdin(Stdio::null());
+    command
+}
+
+fn run_once(words: &[OsString]) -> Result<(), Failure> {
+    let status = command(words).status().map_err(Failure::own)?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(Failure::own(format!("{words:?} ended with {status}")))
+    }
+}
+
+/// Wall time of a command, in nanoseconds.
+fn time(words: &[OsString]) -> Result<f64, Failure> {
+    let start = Instant::now();
+    run_once(words)?;
+    Ok(start.elapsed().as_nanos() as f64)
+}
+
+/// Runs a workload process and returns the nanoseconds per operation that it prints.
+fn report_of(words: &[OsString]) -> Result<f64, Failure> {
+    report_of_command(command(words))
+}
+
+fn report_of_command(mut command: Command) -> Result<f64, Failure> {
+    let output = command.stderr(Stdio::inherit()).output().map_err(Failure::own)?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    match text.trim().parse() {
+        Ok(ns) if output.status.success() => Ok(ns),
+        _ => Err(Failure::own(format!(
+            "{command:?} ended with {} and printed {text:?}",
+            output.status
+        ))),
+    }
+}

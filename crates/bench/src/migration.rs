@@ -1,0 +1,150 @@
+//! Benchmarks the downtime and total duration of a process move, against a plain copy of as many bytes over
+//! the same link.
+//!
+//! Processes move from a node behind a relay to the embedded node, so their memory crosses the link once.
+
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use afield_proto::client;
+use afield_proto::place::Place;
+use serde::Serialize;
+
+use crate::cluster::{self, Far};
+use crate::{Failure, afield, command, own_program};
+
+/// Memory sizes of the moved processes, in MiB.
+const SIZES: [u32; 3] = [16, 256, 1024];
+
+/// Number of pages that a writing process dirties per `WRITE_PERIOD`, which amounts to 100 MiB/s.
+const PAGES_WRITTEN: usize = 256;
+const WRITE_PERIOD: Duration = Duration::from_millis(10);
+const PAGE_BYTES: usize = 4096;
+
+/// One result row, with median times in nanoseconds.
+#[derive(Debug, Serialize)]
+struct Figure {
+    mebibytes: u32,
+    writes: bool,
+    pause_ns: u64,
+    total_ns: u64,
+    copy_ns: u64,
+}
+
+/// Allocates `mebibytes` MiB and runs until killed, continuously dirtying the memory if `writes` is set.
+pub fn hold(mebibytes: u32, writes: bool) -> io::Result<()> {
+    let mut memory = vec![0u8; (mebibytes as usize) << 20];
+    let pages = memory.len() / PAGE_BYTES;
+    // Make every page distinct and non-zero.
+    for (number, page) in memory.chunks_exact_mut(PAGE_BYTES).enumerate() {
+        page[..8].copy_from_slice(&(number as u64 + 1).to_ne_bytes());
+    }
+    println!("there");
+    let mut next = 0;
+    loop {
+        std::thread::sleep(WRITE_PERIOD);
+        if writes {
+            for _ in 0..PAGES_WRITTEN {
+                let byte = &mut memory[next * PAGE_BYTES + PAGE_BYTES / 2];
+                *byte = byte.wrapping_add(1);
+                next = (next + 1) % pages;
+            }
+        }
+        std::hint::black_box(&mut memory);
+    }
+}
+
+/// The process to be moved, killed on drop.
+struct Held(Child);
+
+impl Held {
+    fn start(far: &Far, mebibytes: u32, writes: bool) -> Result<Self, Failure> {
+        let mut words = vec![own_program()?, "bench-hold".into(), mebibytes.to_string().into()];
+        words.extend(writes.then(|| "--writes".into()));
+        let mut command = command(&afield(cluster::NAME, &words)?);
+        far.enter(&mut command);
+        let mut held = Self(command.stdout(Stdio::piped()).spawn().map_err(Failure::own)?);
+        let mut line = String::new();
+        if let Some(output) = held.0.stdout.take() {
+            BufReader::new(output)
+                .read_line(&mut line)
+                .map_err(Failure::own)?;
+        }
+        match line.is_empty() {
+            true => Err(Failure::own("the process to be moved did not start")),
+            false => Ok(held),
+        }
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Runs the move benchmark and prints the results.
+pub fn bench(far: &Far, runs: u32, json: bool) -> Result<(), Failure> {
+    let mut output = io::stdout();
+    if !json {
+        let head = format!(
+            "{:>8} {:<8} {:>9} {:>9} {:>9} {:>10}\n",
+            "memory", "", "pause", "total", "copy", "total/copy"
+        );
+        output.write_all(head.as_bytes()).map_err(Failure::own)?;
+    }
+    let mut figures = Vec::new();
+    for mebibytes in SIZES {
+        for writes in [false, true] {
+            let figure = measure(far, (mebibytes, writes), runs)?;
+            if !json {
+                let ms = |ns: u64| format!("{:.0} ms", ns as f64 / 1e6);
+                writeln!(
+                    output,
+                    "{:>4} MiB {:<8} {:>9} {:>9} {:>9} {:>10.2}",
+                    mebibytes,
+                    if writes { "written" } else { "idle" },
+                    ms(figure.pause_ns),
+                    ms(figure.total_ns),
+                    ms(figure.copy_ns),
+                    figure.total_ns as f64 / figure.copy_ns.max(1) as f64
+                )
+                .map_err(Failure::own)?;
+            }
+            figures.push(figure);
+        }
+    }
+    if json {
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
+        writeln!(output, "{text}").map_err(Failure::own)?;
+    }
+    Ok(())
+}
+
+fn measure(far: &Far, (mebibytes, writes): (u32, bool), runs: u32) -> Result<Figure, Failure> {
+    let [mut pauses, mut totals, mut copies] = [const { Vec::new() }; 3];
+    for _ in 0..runs {
+        let held = Held::start(far, mebibytes, writes)?;
+        let copied = cluster::copy(u64::from(mebibytes) << 20, far.line, None).map_err(Failure::own)?;
+        let begun = Instant::now();
+        let target = (Some(Place::Embedded), "embedded");
+        let moved =
+            client::move_to(&far.runtime(), held.0.id(), target, false, |_| ()).map_err(Failure::own)?;
+        totals.push(begun.elapsed().as_nanos() as u64);
+        pauses.push(moved.pause.as_nanos() as u64);
+        copies.push(copied as u64);
+    }
+    let median = |mut values: Vec<u64>| {
+        values.sort_unstable();
+        values.get(values.len() / 2).copied().unwrap_or(0)
+    };
+    Ok(Figure {
+        mebibytes,
+        writes,
+        pause_ns: median(pauses),
+        total_ns: median(totals),
+        copy_ns: median(copies),
+    })
+}

@@ -1,0 +1,97 @@
+//! System calls that the benchmarks make directly: forks, futexes and signal handlers.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use afield_home_sys::process::{self, Forked};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitOptions, waitpid};
+
+/// A forked child.
+#[derive(Debug)]
+pub struct Child(u32);
+
+impl Child {
+    /// Waits for the child to exit and reaps it.
+    pub fn reap(self) -> io::Result<()> {
+        retry_on_intr(|| waitpid(Pid::from_raw(self.0 as i32), WaitOptions::empty()))?;
+        Ok(())
+    }
+
+    /// Kills the child and reaps it.
+    pub fn kill_and_reap(self) {
+        process::kill_and_reap(self.0);
+    }
+}
+
+/// Runs `body` in a forked child, which then exits. The calling process must be single-threaded.
+pub fn fork_child(body: impl FnOnce()) -> io::Result<Child> {
+    match process::fork().map_err(io::Error::from_raw_os_error)? {
+        Forked::Child => {
+            body();
+            process::exit(0)
+        }
+        Forked::Parent(pid) => Ok(Child(pid)),
+    }
+}
+
+/// Blocks on the futex `word` if it equals `value`. May return spuriously.
+pub fn futex_wait(word: &AtomicU32, value: u32) {
+    // The caller handles spurious wakeups.
+    // SAFETY: `word` outlives the call, and the timeout pointer is null.
+    unsafe {
+        libc::syscall(
+            libc::SYS_futex,
+            word.as_ptr(),
+            libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG,
+            value,
+            std::ptr::null::<libc::timespec>(),
+        )
+    };
+}
+
+/// Wakes one thread waiting on the futex `word`.
+pub fn futex_wake(word: &AtomicU32) {
+    // SAFETY: `word` outlives the call.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_futex,
+            word.as_ptr(),
+            libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG,
+            1,
+        )
+    };
+    debug_assert!(result >= 0);
+}
+
+/// Calls times(2), which a guest always forwards to home because it reports the CPU time of the process and
+/// its children.
+pub fn ask_times() {
+    // SAFETY: the kernel writes nothing if the buffer is null.
+    unsafe { libc::times(std::ptr::null_mut()) };
+}
+
+/// Makes the first delivery of each of `SIGINT`, `SIGTERM` and `SIGHUP` set a flag instead of terminating the
+/// process. Spawned programs are unaffected.
+pub fn note_ends() {
+    extern "C" fn note(signal: i32) {
+        TOLD_TO_END.store(true, Ordering::Relaxed);
+        // SAFETY: `signal` is async-signal-safe, and `SIG_DFL` installs no handler.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
+        // SAFETY: the handler is async-signal-safe.
+        let before = unsafe { libc::signal(signal, note as extern "C" fn(i32) as libc::sighandler_t) };
+        if before == libc::SIG_IGN {
+            // SAFETY: `SIG_IGN` installs no handler.
+            unsafe { libc::signal(signal, libc::SIG_IGN) };
+        }
+    }
+}
+
+/// Returns whether a termination signal has been caught since `note_ends` was called.
+pub fn is_told_to_end() -> bool {
+    TOLD_TO_END.load(Ordering::Relaxed)
+}
+
+static TOLD_TO_END: AtomicBool = AtomicBool::new(false);

@@ -1,0 +1,133 @@
+//! Pools of nodes launched by one configured command: assigns jobs to instances and shuts down idle ones.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+use afield_proto::messages::RunRequest;
+use afield_proto::place::{Place, Shell};
+
+use crate::Slots;
+use crate::session::SessionError;
+
+/// Maximum interval between checks of whether a node has become idle.
+const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Usage of the nodes that are launched by commands.
+#[derive(Debug, Default)]
+pub struct Instances {
+    /// Number of reservations per node, held by starting jobs and by `--spread` jobs.
+    starting: Mutex<HashMap<Shell, usize>>,
+    /// The time at which each idle node became idle.
+    idle: Mutex<HashMap<Shell, Instant>>,
+}
+
+/// Keeps a node reserved for a job that is starting on it or may need it at any time.
+#[derive(Debug)]
+pub struct Starting<'a> {
+    instances: &'a Instances,
+    shell: Shell,
+}
+
+impl Drop for Starting<'_> {
+    fn drop(&mut self) {
+        let mut starting = lock(&self.instances.starting);
+        if let Some(count) = starting.get_mut(&self.shell) {
+            *count -= 1;
+            if *count == 0 {
+                starting.remove(&self.shell);
+            }
+        }
+    }
+}
+
+impl Instances {
+    /// Assigns a job to the instance of a command-launched node with the fewest processes, and reserves it.
+    pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Starting<'_>> {
+        let Place::Shell(shell) = &mut request.place else {
+            return None;
+        };
+        if request.instances > 1 {
+            let (busy, starting) = (processes(slots), lock(&self.starting));
+            let load = |instance: &u32| {
+                let candidate = Shell {
+                    instance: *instance,
+                    ..shell.clone()
+                };
+                let of = |counts: &HashMap<Shell, usize>| counts.get(&candidate).copied().unwrap_or(0);
+                of(&busy) + of(&starting)
+            };
+            shell.instance = (1..=request.instances).min_by_key(load).unwrap_or(1);
+            request.place_name = format!("{}.{}", request.place_name, shell.instance);
+        }
+        self.hold(&request.place)
+    }
+
+    /// Reserves a command-launched node, so that it does not count as idle.
+    pub fn hold(&self, place: &Place) -> Option<Starting<'_>> {
+        let Place::Shell(shell) = place else {
+            return None;
+        };
+        *lock(&self.starting).entry(shell.clone()).or_default() += 1;
+        Some(Starting {
+            instances: self,
+            shell: shell.clone(),
+        })
+    }
+
+    /// Ends the sessions of nodes that have reached their idle timeout. Returns the time until the next
+    /// check, if any such nodes remain.
+    pub fn end_idle(&self, slots: &Slots) -> Option<Duration> {
+        let (starting, mut idle) = (lock(&self.starting), lock(&self.idle));
+        let now = Instant::now();
+        let busy = processes(slots);
+        idle.retain(|shell, _| busy.contains_key(shell));
+        let mut next = None;
+        for (shell, count) in busy {
+            let idle_max = Duration::from_secs(shell.idle_seconds.into());
+            let left = if count > 0 || starting.contains_key(&shell) {
+                idle.remove(&shell);
+                idle_max.clamp(Duration::from_secs(1), LOOK_TIME_MAX)
+            } else {
+                let since = *idle.entry(shell.clone()).or_insert(now);
+                idle_max.saturating_sub(now.duration_since(since))
+            };
+            if left.is_zero() {
+                end(slots, &shell);
+            } else {
+                next = Some(next.map_or(left, |next: Duration| next.min(left)));
+            }
+        }
+        next
+    }
+}
+
+/// Returns the process count of each live command-launched node.
+fn processes(slots: &Slots) -> HashMap<Shell, usize> {
+    let mut counts = HashMap::new();
+    for ((place, _), slot) in &*lock(slots) {
+        let Place::Shell(shell) = place else { continue };
+        // A session still being set up is covered by its job's reservation.
+        if let Ok(slot) = slot.try_lock()
+            && let Some(session) = &*slot
+            && !session.is_over()
+        {
+            *counts.entry(shell.clone()).or_default() += session.deputies.count();
+        }
+    }
+    counts
+}
+
+fn end(slots: &Slots, shell: &Shell) {
+    let is_its = |place: &Place| matches!(place, Place::Shell(other) if other == shell);
+    let sessions: Vec<_> = lock(slots)
+        .iter()
+        .filter(|((place, _), _)| is_its(place))
+        .filter_map(|(_, slot)| slot.try_lock().ok()?.clone())
+        .collect();
+    for session in sessions {
+        tracing::info!(node = session.name, "closing idle session");
+        session.end(&SessionError::Idle);
+    }
+}

@@ -1,0 +1,165 @@
+//! Connects to a node through a login, both for a session's first connection and for reconnects.
+
+use std::io;
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Mutex, Weak};
+use std::time::Instant;
+
+use afield_dial::login::messages::Messages;
+use afield_dial::login::ssh::{self, Connection};
+use afield_dial::login::waiters::Waiters;
+use afield_dial::login::{Copying, LOGIN_TIME_MAX, Login, Refusal, TERMINATE_TIME_MAX, abbreviated};
+use afield_dial::nodes::{NodeError, Reach};
+use afield_home_sys::thread::lock;
+use afield_link::secure::Fingerprint;
+use afield_proto::place::Place;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
+
+use crate::{Agent, Event};
+
+impl Agent {
+    /// Returns a connector that runs a login command. Each session runs one command at a time.
+    pub(crate) fn by_login(
+        &self,
+        place: &Place,
+        name: &str,
+        environment: &[Vec<u8>],
+        home: Fingerprint,
+        waiters: Weak<Waiters>,
+    ) -> Reach {
+        let (place, name) = (place.clone(), name.to_owned());
+        let environment = environment.to_vec();
+        let kept = match &place {
+            Place::Ssh(url) => self.options.runtime.ssh_connection(url),
+            _ => PathBuf::new(),
+        };
+        let running = Running {
+            events: self.events.clone(),
+            pid: Mutex::new(None),
+            node: name.clone(),
+            command: match &place {
+                Place::Shell(shell) => Some(abbreviated(shell)),
+                _ => None,
+            },
+        };
+        let first_waiters = Mutex::new(Some(waiters));
+        Box::new(move |_| {
+            // Clients wait for the first connection only.
+            let waiters = lock(&first_waiters).take().and_then(|waiters| waiters.upgrade());
+            let connect = |login| running.connect(login, waiters.as_deref());
+            let outcome = match &place {
+                Place::Shell(shell) => connect(Login::by_shell(shell, &environment, home)),
+                Place::Ssh(url) => {
+                    let by = |connection| connect(Login::by_ssh(url, &environment, connection, home));
+                    let is_kept = kept.exists();
+                    // On a reconnect, the persistent connection may be the one that was lost, which ssh
+                    // notices late.
+                    let first = match is_kept && waiters.is_some() {
+                        true => Connection::Kept(&kept),
+                        false => Connection::Own,
+                    };
+                    by(first).or_else(|refusal| match refusal.asks {
+                        true if first == Connection::Own && is_kept => by(Connection::Kept(&kept)),
+                        true if ssh::is_shared(url, &environment) => by(Connection::Shared),
+                        _ => Err(refusal),
+                    })
+                }
+                Place::Embedded | Place::Tcp { .. } => {
+                    Err("it is not a node that is reached by a login".to_owned().into())
+                }
+            };
+            let (stream, key) = outcome.map_err(|Refusal { why, asks }| NodeError::Login {
+                node: name.clone(),
+                why,
+                asks,
+            })?;
+            Ok((stream, Some(key)))
+        })
+    }
+}
+
+/// The login command that carries a session's connection. It is terminated on drop.
+struct Running {
+    events: Sender<Event>,
+    pid: Mutex<Option<u32>>,
+    node: String,
+    /// The configured command, which may wait in a batch queue. `None` for ssh.
+    command: Option<String>,
+}
+
+impl Running {
+    /// Starts a login, terminating the previous one.
+    fn connect(
+        &self,
+        login: io::Result<Login>,
+        waiters: Option<&Waiters>,
+    ) -> Result<(TcpStream, Fingerprint), Refusal> {
+        let gone = || Refusal::from("the agent is shutting down".to_owned());
+        let failed = |error: io::Error| Refusal::from(error.to_string());
+        self.replace(None);
+        let login = login.map_err(failed)?;
+        let (answer, answered) = mpsc::channel();
+        self.events
+            .send(Event::StartLogin(Box::new(login), answer))
+            .map_err(|_| gone())?;
+        let (pid, mut copying) = answered.recv().map_err(|_| gone())?.map_err(failed)?;
+        self.replace(Some(pid));
+        waiters.inspect(|waiters| waiters.set_pending(true));
+        let shell = self.await_shell(&mut copying, waiters);
+        if shell.is_err() {
+            terminate(pid);
+        }
+        waiters.inspect(|waiters| waiters.set_pending(false));
+        shell?;
+        copying.finish(&|sent, total| {
+            waiters.inspect(|waiters| waiters.show_copy(sent, total));
+        })
+    }
+
+    /// Waits for a shell: without a time limit if the command is a configured one and clients wait for it.
+    fn await_shell(&self, copying: &mut Copying, waiters: Option<&Waiters>) -> Result<(), Refusal> {
+        let deadline = Some(Instant::now() + LOGIN_TIME_MAX);
+        match (waiters, &self.command) {
+            (None, _) => copying.await_shell(deadline, &|_| Ok(())),
+            (Some(waiters), None) => copying.await_shell(deadline, &|_| waiters.check()),
+            (Some(waiters), Some(command)) => {
+                let show = |messages: &Messages| waiters.show_messages(&self.node, command, messages);
+                copying.await_shell(None, &|messages| waiters.check().map(|()| show(messages)))?;
+                show(&copying.messages);
+                Ok(())
+            }
+        }
+    }
+
+    fn replace(&self, pid: Option<u32>) {
+        if let Some(before) = std::mem::replace(&mut *lock(&self.pid), pid) {
+            // An error means that the agent is exiting, which kills the command anyway.
+            let _ = self.events.send(Event::EndLogin(before));
+        }
+    }
+}
+
+/// Sends `SIGTERM` to a command that has not provided a shell, and waits for it to exit. Killing `srun`
+/// outright would leave its job in the queue.
+///
+/// The command leads a process group, and is not reaped before [`Event::EndLogin`].
+fn terminate(pid: u32) {
+    if let Some(pid) = Pid::from_raw(pid as i32)
+        && let Ok(process) = pidfd_open(pid, PidfdFlags::empty())
+        && kill_process_group(pid, Signal::TERM).is_ok()
+        && let Ok(limit) = Timespec::try_from(TERMINATE_TIME_MAX)
+    {
+        let mut polls = [PollFd::new(&process, PollFlags::IN)];
+        // A command that outlasts the timeout is killed later.
+        let _ = rustix::io::retry_on_intr(|| poll(&mut polls, Some(&limit)));
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.replace(None);
+    }
+}

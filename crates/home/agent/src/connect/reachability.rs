@@ -1,0 +1,199 @@
+//! Handles unreachable nodes: notifies the users of their jobs and acts on signals during the outage.
+//!
+//! The link resumes automatically after a reconnect. Until then no signal reaches a guest, so home applies
+//! the default action of the signals that terminate or stop a job.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use afield_coordination::events::Kind;
+use afield_home_sys::thread::lock;
+use afield_link::carrier::Status;
+use afield_proto::messages::ToDeputy;
+
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Session, SessionError};
+
+/// Time without a connection after which a node counts as unreachable.
+const DOWN_MAX: Duration = Duration::from_secs(2);
+
+/// Silence after which a node counts as unreachable: the two-second ping interval plus two seconds for the
+/// reply.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+/// Silence after which a node's `--spread` programs are abandoned. No user manages them individually, and
+/// other nodes can do their work.
+const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Maximum number of recent signals remembered in case the node turns out to be unreachable.
+const SIGNALS_MAX: usize = 64;
+
+/// Tracks whether a node is reachable.
+#[derive(Debug, Default)]
+pub struct Contact {
+    is_lost: AtomicBool,
+    /// The last time data arrived from the node before it became unreachable.
+    heard: Mutex<Option<Instant>>,
+    /// Signals sent in the last few seconds, which the node may not have received.
+    signals: Mutex<VecDeque<(Instant, Weak<DeputyEntry>, i32)>>,
+}
+
+impl Contact {
+    /// Returns whether the node has been reported to users as unreachable.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed)
+    }
+}
+
+fn is_without_contact(status: &Status) -> bool {
+    status.silent >= SILENCE_MAX || status.down.is_some_and(|down| down >= DOWN_MAX)
+}
+
+impl Session {
+    /// Returns how long the node has been silent, if it has been reported as unreachable.
+    pub(crate) fn without_contact(&self) -> Option<Duration> {
+        self.contact
+            .is_lost()
+            .then(|| self.writer.status().map(|status| status.silent))
+            .flatten()
+    }
+
+    /// Returns whether the link is connected and has recently received data.
+    pub(crate) fn is_connected(&self) -> bool {
+        let status = self.writer.status();
+        status.is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
+    }
+
+    /// Checks whether the node is reachable and notifies its jobs of any change.
+    pub(crate) fn watch_contact(&self) -> Result<(), SessionError> {
+        let Some(status) = self.writer.status() else {
+            return Ok(());
+        };
+        let is_lost = is_without_contact(&status);
+        if is_lost && status.silent >= SPREAD_SILENCE_MAX {
+            self.give_up_spread(status.silent);
+        }
+        if self.contact.is_lost.swap(is_lost, Ordering::Relaxed) == is_lost {
+            return Ok(());
+        }
+        let now = Instant::now();
+        if !is_lost {
+            let away = lock(&self.contact.heard)
+                .take()
+                .map_or(0, |heard| (now - heard).as_secs());
+            let text = format!("node {}: in contact again after {away} s", self.name);
+            self.journal.record(Kind::Link, 0, text.clone());
+            return self.tell_jobs(|_| text.clone());
+        }
+        let heard = now.checked_sub(status.silent).unwrap_or(now);
+        *lock(&self.contact.heard) = Some(heard);
+        let text = format!("node {}: no contact", self.name);
+        self.journal.record(Kind::Link, 0, text);
+        self.tell_jobs(|job| self.silence(status.silent, job))?;
+        let signals = std::mem::take(&mut *lock(&self.contact.signals));
+        for (sent, deputy, signal) in signals {
+            if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
+                self.act_on_signal(&deputy, signal)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn silence(&self, silent: Duration, job: u32) -> String {
+        let (name, seconds) = (&self.name, silent.as_secs());
+        // Mention `kill` because programs such as editors read Ctrl-C as a character.
+        format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job")
+    }
+
+    /// Notifies a newly started job if its node is currently unreachable.
+    pub(crate) fn tell_of_silence(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
+        match self.without_contact() {
+            Some(silent) => {
+                let text = self.silence(silent, deputy.job);
+                self.tell(deputy, 0, &ToDeputy::Contact(text), None)
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Terminates this node's `--spread` programs, so that a build either continues without the node or fails
+    /// with an explanation.
+    fn give_up_spread(&self, silent: Duration) {
+        let why = format!("no contact for {} s", silent.as_secs());
+        let mut spread = self.all_deputies();
+        spread.retain(|deputy| deputy.job_record.supervisor.is_some());
+        for deputy in spread {
+            if !std::mem::replace(&mut lock(&deputy.status).given_up, true) {
+                // The guest is killed when the node learns of the deputy's exit. An error means the deputy is
+                // already gone.
+                let _ = self.tell(&deputy, 0, &ToDeputy::Gone(self.gone(&why)), None);
+            }
+        }
+    }
+
+    fn tell_jobs(&self, text: impl Fn(u32) -> String) -> Result<(), SessionError> {
+        for deputy in self
+            .all_deputies()
+            .iter()
+            .filter(|deputy| deputy.pid == deputy.job)
+        {
+            self.tell(deputy, 0, &ToDeputy::Contact(text(deputy.job)), None)?;
+        }
+        Ok(())
+    }
+
+    /// Handles a deputy's signal at home if the node is unreachable. Returns `true` if the signal was
+    /// handled.
+    pub(crate) fn is_for_home(&self, deputy: &Arc<DeputyEntry>, signal: i32) -> Result<bool, SessionError> {
+        if !ACTED_ON.contains(&signal) {
+            return Ok(false);
+        }
+        if self.contact.is_lost() {
+            // The last check may be a second old, and a guest that is reachable again handles its own
+            // signals.
+            self.watch_contact()?;
+        }
+        if self.contact.is_lost() {
+            self.act_on_signal(deputy, signal)?;
+            return Ok(true);
+        }
+        let mut signals = lock(&self.contact.signals);
+        let now = Instant::now();
+        signals.retain(|(sent, ..)| now - *sent < 2 * SILENCE_MAX);
+        if signals.len() < SIGNALS_MAX {
+            signals.push_back((now, Arc::downgrade(deputy), signal));
+        }
+        Ok(false)
+    }
+
+    /// Applies a signal's default action (terminate or stop) to a deputy.
+    fn act_on_signal(&self, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
+        if signal != libc::SIGTSTP {
+            // The guest is killed when the node learns of the deputy's exit.
+            return self.tell(deputy, 0, &ToDeputy::Exit { status: signal }, None);
+        }
+        lock(&deputy.status).stopping = true;
+        self.node.hold(deputy.pid)?;
+        let signal = signal as u32;
+        self.tell(
+            deputy,
+            0,
+            &ToDeputy::Stop {
+                signal,
+                agent: std::process::id(),
+            },
+            None,
+        )
+    }
+}
+
+/// The signals with which users terminate or stop jobs.
+const ACTED_ON: [i32; 5] = [
+    libc::SIGINT,
+    libc::SIGQUIT,
+    libc::SIGTERM,
+    libc::SIGHUP,
+    libc::SIGTSTP,
+];

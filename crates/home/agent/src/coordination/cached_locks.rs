@@ -1,0 +1,104 @@
+//! Locks shared between homes and cached by the home that last held them ([`afield_client::keep`]). Each has
+//! a thread while it is in use.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use afield_client::{Error, Hub};
+use afield_coordination::protocol::Line;
+use afield_dial::nodes;
+use afield_home_sys::thread::lock;
+use afield_link::secure::{Fingerprint, Identity};
+
+/// Maximum number of shared locks cached at a time.
+const KEPT_MAX: usize = 256;
+
+/// Request count of each cached lock that has a thread, by local lock name.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Travel(Arc<Mutex<HashMap<String, u64>>>);
+
+/// A node that grants a shared lock.
+#[derive(Debug, Clone)]
+struct Authority {
+    address: String,
+    key: Fingerprint,
+}
+
+impl Travel {
+    /// Starts caching a shared lock. The request, sent by [`afield_client::TokenLock`], is `travel HERE
+    /// name=THERE nodes=ADDRESS/KEY,...`.
+    pub fn keep(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
+        let here = line.name().map_err(|error| error.to_string())?.into_owned();
+        let there = line.value("name").unwrap_or_default().into_owned();
+        let nodes = line.value("nodes").unwrap_or_default();
+        let authorities: Result<Vec<_>, String> = nodes
+            .split(',')
+            .map(|node| {
+                let (address, key) = node.split_once('/').ok_or("`nodes` must be ADDRESS/KEY,...")?;
+                let key = key.parse().map_err(|error| format!("{error}"))?;
+                let address = address.to_owned();
+                Ok(Authority { address, key })
+            })
+            .collect();
+        let authorities = authorities?;
+        let mut asked = lock(&self.0);
+        if let Some(count) = asked.get_mut(&here) {
+            *count += 1;
+            return Ok(());
+        }
+        if asked.len() >= KEPT_MAX {
+            return Err("too many token locks".to_owned());
+        }
+        asked.insert(here.clone(), 0);
+        let travel = self.clone();
+        let keeping = std::thread::Builder::new().spawn(move || {
+            let mut connect = || connect(&authorities, &identity);
+            if let Err(error) = travel.serve(runtime, (&there, &here), &mut connect) {
+                tracing::warn!("lock {here}: {error}");
+                lock(&travel.0).remove(&here);
+            }
+        });
+        keeping.map(drop).map_err(|error| error.to_string())
+    }
+
+    fn serve(
+        &self,
+        runtime: PathBuf,
+        (there, here): (&str, &str),
+        connect: &mut dyn FnMut() -> Vec<Result<Hub, Error>>,
+    ) -> Result<(), Error> {
+        let mut desk = Hub::connect_in(&runtime)?;
+        loop {
+            let before = lock(&self.0).get(here).copied();
+            afield_client::keep(&mut desk, (there, here), connect)?;
+            // A client that requested the lock in the meantime relies on this thread.
+            let mut asked = lock(&self.0);
+            if asked.get(here).copied() == before {
+                asked.remove(here);
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Connects to all lock-granting nodes in parallel.
+fn connect(authorities: &[Authority], identity: &Identity) -> Vec<Result<Hub, Error>> {
+    std::thread::scope(|scope| {
+        let connecting: Vec<_> = authorities
+            .iter()
+            .map(|Authority { address, key }| {
+                scope.spawn(move || {
+                    let socket = nodes::connect_to_hub(address, address, *key, identity.clone());
+                    socket
+                        .map(Hub::over)
+                        .map_err(|error| Error::Refused(error.to_string()))
+                })
+            })
+            .collect();
+        let connected = connecting.into_iter().map(|thread| thread.join());
+        connected
+            .map(|result| result.unwrap_or(Err(Error::Closed)))
+            .collect()
+    })
+}

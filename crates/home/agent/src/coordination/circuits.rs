@@ -1,0 +1,501 @@
+//! Circuits: mailboxes whose messages temporarily bypass home ([`afield_coordination::circuits`]).
+//!
+//! The mailbox must be used by exactly two guests, either on one node or on two nodes with a direct
+//! connection ([`ways`](super::peer_routes)). The *front* client writes messages and the *back* client reads them.
+//!
+//! After a few messages, home delegates ("lends") both clients' connections to their nodes. The writer's is
+//! delegated first. The reader's follows once no message is in flight and the reader has acknowledged
+//! everything it has read. Meanwhile the hub sees an idle writer and a reader waiting for a message.
+//!
+//! Requests from a third client, and the disconnection of the writer or reader, are deferred until both nodes
+//! have returned the connections. Unread messages are then delivered as if they had arrived on the writer's
+//! connection.
+//!
+//! Home waits for an unreachable node for as long as its session lasts, but for the reader's node no longer
+//! than a receiver's lease. It then closes the reader's connection, because it cannot know which messages
+//! were read.
+
+use std::cell::RefCell;
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{SendError, Sender, channel};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use afield_coordination::Connection;
+use afield_coordination::circuits::{Returned, settle};
+use afield_coordination::events::Kind;
+use afield_coordination::hub::Now;
+use afield_coordination::mailboxes::LEASE;
+use afield_coordination::protocol::Line;
+use afield_link::control::MailSocket;
+use afield_link::wire;
+use afield_rpc::CallError;
+
+use super::super::session::Session;
+use super::client::{Client, Role};
+use super::mail_sockets::file_of;
+use super::peer_routes::Ways;
+use super::{Service, is_down};
+
+/// Number of messages after which a mailbox is delegated to the nodes. The threshold doubles after each
+/// recall, unless a client has migrated.
+pub(super) const MESSAGES_MIN: u64 = 4;
+
+/// Timeout for each of two setup steps: until the reader's connection can be delegated, and until its node
+/// confirms.
+const BEGINNING_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Maximum number of ordering marks queued for one node.
+const MARKS_MAX: usize = 4096;
+
+/// A node's message about a delegated mailbox connection or a node-to-node connection.
+#[derive(Debug)]
+pub(crate) struct CircuitMessage {
+    /// Number of the sending node's session.
+    pub session: u64,
+    /// The circuit endpoint (twice the circuit number, plus one for the reader), or the number of a
+    /// node-to-node connection.
+    pub end: u64,
+    pub event: CircuitEvent,
+}
+
+#[derive(Debug)]
+pub(crate) enum CircuitEvent {
+    /// The node has taken over the mailbox connection; no more messages reach home on it.
+    Lent,
+    /// The node can no longer serve the mailbox connection and requests a recall.
+    GivesUp,
+    /// The guest has read a message of this many bytes.
+    Passed(u32),
+    /// The node has returned the mailbox connection, with its state as an encoded [`Returned`].
+    Returned(Vec<u8>),
+    /// An ordering mark to relay to the peer of a node-to-node connection.
+    Mark(u64),
+    /// The node-to-node connection was lost.
+    Parted,
+    /// The result of connecting two nodes to each other.
+    Joined(Result<(), String>),
+}
+
+/// A deferred call that sends a message to a node.
+type Order = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
+
+/// Outgoing messages for one session. A dedicated thread sends them, so that a congested link does not delay
+/// other nodes.
+struct Orders {
+    session: Weak<Session>,
+    queue: Sender<Order>,
+    /// Number of queued ordering marks. Other messages need no limit, as there are only a few per circuit.
+    marks: Arc<AtomicUsize>,
+}
+
+impl Orders {
+    fn start(session: &Weak<Session>) -> Self {
+        let (queue, orders) = channel::<Order>();
+        let receiver = Weak::clone(session);
+        let work = move || orders.into_iter().for_each(|order| send(&receiver, order));
+        // If the thread cannot be spawned, the queue is closed.
+        let _ = std::thread::Builder::new().spawn(work);
+        Self {
+            session: Weak::clone(session),
+            queue,
+            marks: Arc::default(),
+        }
+    }
+
+    fn add(&self, order: Order) {
+        if let Err(SendError(order)) = self.queue.send(order) {
+            // No thread could be started.
+            send(&self.session, order);
+        }
+    }
+}
+
+fn send(session: &Weak<Session>, order: Order) {
+    // An error means that the link, and so the session, has ended. `advance_circuits` detects that.
+    let _ = session.upgrade().map(|session| order(&session));
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The writer's connection has been offered to its node.
+    Beginning,
+    /// The writer's node has taken over its connection. The reader's follows once no message is in flight.
+    Front(Instant),
+    /// The reader's connection has been offered to its node.
+    Back(Instant),
+    /// Both nodes have taken over their mailbox connections.
+    Both,
+    /// Both mailbox connections are being recalled.
+    Ending(Instant),
+}
+
+#[derive(Debug)]
+struct Lent {
+    client: u64,
+    session: Weak<Session>,
+    returned: Option<Returned>,
+}
+
+#[derive(Debug)]
+struct Circuit {
+    number: u64,
+    mailbox: Arc<str>,
+    is_call: bool,
+    stage: Stage,
+    /// Number of the node-to-node connection; 0 if both guests are on the same node.
+    way: u64,
+    /// The writer's and the reader's endpoint.
+    ends: [Lent; 2],
+}
+
+/// All circuits, that is, mailboxes currently delegated to nodes.
+#[derive(Default)]
+pub(super) struct Circuits {
+    ways: Ways,
+    all: Vec<Circuit>,
+    last: u64,
+    /// Clients blocked until delegated connections are returned.
+    waiting: HashSet<u64>,
+    orders: RefCell<Vec<Orders>>,
+}
+
+impl Circuits {
+    /// Calls `add` with a session's outgoing queue, creating the queue if necessary.
+    fn with_orders(&self, session: &Weak<Session>, add: impl FnOnce(&Orders)) {
+        let mut all = self.orders.borrow_mut();
+        all.retain(|orders| orders.session.strong_count() > 0);
+        let is_its = |orders: &Orders| orders.session.ptr_eq(session);
+        let place = all.iter().position(is_its).unwrap_or_else(|| {
+            all.push(Orders::start(session));
+            all.len() - 1
+        });
+        add(&all[place]);
+    }
+
+    fn tell(
+        &self,
+        session: &Weak<Session>,
+        order: impl FnOnce(&Session) -> Result<(), CallError> + Send + 'static,
+    ) {
+        self.with_orders(session, |orders| orders.add(Box::new(order)));
+    }
+
+    /// Relays an ordering mark from a peer node. A node that sends marks faster than they drain loses some,
+    /// and with them its own messages.
+    fn mark(&self, session: &Weak<Session>, way: u64, mark: u64) {
+        self.with_orders(session, |orders| {
+            let waiting = Arc::clone(&orders.marks);
+            if waiting.load(Ordering::Relaxed) >= MARKS_MAX {
+                return;
+            }
+            waiting.fetch_add(1, Ordering::Relaxed);
+            orders.add(Box::new(move |session| {
+                waiting.fetch_sub(1, Ordering::Relaxed);
+                session.node.mark(way, mark)
+            }));
+        });
+    }
+
+    /// Returns whether a mailbox is delegated, being delegated or being recalled.
+    fn has(&self, mailbox: &str) -> bool {
+        self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
+    }
+
+    /// Recalls the circuits that match `is_it` from their nodes. Returns `false` if none matches.
+    fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
+        let mut is_any = false;
+        for place in 0..self.all.len() {
+            let circuit = &mut self.all[place];
+            if !is_it(circuit) {
+                continue;
+            }
+            is_any = true;
+            if matches!(circuit.stage, Stage::Ending(_)) {
+                continue;
+            }
+            circuit.stage = Stage::Ending(Instant::now());
+            let first = 2 * circuit.number;
+            for (end, lent) in (first..).zip(&self.all[place].ends) {
+                self.tell(&lent.session, move |session| session.node.recall(end));
+            }
+        }
+        is_any
+    }
+
+    /// Returns whether a client's request must wait because it concerns a delegated mailbox, and recalls the
+    /// mailbox if so.
+    pub fn keeps_waiting(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
+        if self.all.is_empty() {
+            return false;
+        }
+        let line = Line::new(line);
+        let name = match mailbox {
+            Some(own) => Some(own.to_owned()),
+            None if ["send", "call", "receive"].contains(&line.verb()) => match line.name() {
+                Ok(name) => Some(name.into_owned()),
+                Err(_) => return false,
+            },
+            None if line.verb() == "mailboxes" => None,
+            None => return false,
+        };
+        let waits = self.recall(|circuit| {
+            let is_own = circuit.ends.iter().any(|end| end.client == client);
+            let is_early = matches!(circuit.stage, Stage::Beginning | Stage::Front(_));
+            name.as_deref().is_none_or(|name| *circuit.mailbox == *name) && !(is_own && is_early)
+        });
+        if waits {
+            self.waiting.insert(client);
+        }
+        waits
+    }
+
+    /// Recalls a client's connection if it is delegated to a node. Returns whether it is.
+    pub fn recall_of(&mut self, client: u64) -> bool {
+        self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
+    }
+
+    /// Recalls the connection of a client that has hung up. Returns `true` if closing the client must wait
+    /// for the recall.
+    pub fn keeps(&mut self, client: u64) -> bool {
+        let is_lent = self.recall_of(client);
+        if is_lent {
+            self.waiting.insert(client);
+        }
+        is_lent
+    }
+}
+
+impl Service {
+    /// Delegates the mailbox of a client that has just read a message to the nodes, if worthwhile.
+    pub(super) fn lend(&mut self, back: u64) -> Option<()> {
+        let client = self.clients.get_mut(&back)?;
+        let is_due = client.messages >= client.messages_min;
+        // The code below scans all clients, so do not run it for every message.
+        if !is_due && client.messages % MESSAGES_MIN != 0 {
+            return None;
+        }
+        if is_due {
+            client.messages_min = client.messages + client.messages / 4 + MESSAGES_MIN;
+        }
+        let (mailbox, role, pid) = (client.mailbox.clone()?, client.role, client.pid);
+        // Messages still pass through here until the reader's connection is delegated too.
+        if self.circuits.has(&mailbox) {
+            return None;
+        }
+        let of_mailbox = |client: &Client| client.mailbox.as_ref() == Some(&mailbox);
+        let mut others = self
+            .clients
+            .iter()
+            .filter(|(number, client)| **number != back && of_mailbox(client));
+        let (front, other) = match (others.next(), others.next()) {
+            (Some((number, client)), None) => (*number, client),
+            _ => return None,
+        };
+        let is_pair = matches!(
+            (other.role, role),
+            (Role::Sender, Role::Receiver) | (Role::Caller, Role::Server)
+        );
+        let agent = self.agent.upgrade()?;
+        let sessions = agent.sessions();
+        let of = |pid| sessions.iter().find(|session| session.deputy(pid).is_some());
+        let (near, far) = (of(other.pid)?, of(pid)?);
+        // After a migration, ignore the threshold: the recall was not caused by other clients.
+        let has_moved = other.has_moved_to(near) || self.clients.get(&back)?.has_moved_to(far);
+        if !is_due && !has_moved {
+            return None;
+        }
+        let can = |session: &Session| session.embedded_pid.is_none() && !is_down(session);
+        if !is_pair || !can(near) || !can(far) {
+            return None;
+        }
+        let way = self.circuits.ways.between(near, far)?;
+        if !self.hub.can_lend(&mailbox, Connection(front), Connection(back)) {
+            return None;
+        }
+        let lent = |client, session| Lent {
+            client,
+            session: Arc::downgrade(session),
+            returned: None,
+        };
+        self.circuits.last += 1;
+        let circuit = Circuit {
+            number: self.circuits.last,
+            mailbox,
+            is_call: role == Role::Server,
+            stage: Stage::Beginning,
+            way,
+            ends: [lent(front, near), lent(back, far)],
+        };
+        self.give(&circuit, 0);
+        self.circuits.all.push(circuit);
+        for (number, session) in [(front, near), (back, far)] {
+            if let Some(client) = self.clients.get_mut(&number) {
+                client.messages_min = 2 * client.messages;
+                client.lent_to = Arc::downgrade(session);
+            }
+        }
+        Some(())
+    }
+
+    /// Delegates one connection of a circuit to its guest's node.
+    fn give(&self, circuit: &Circuit, index: usize) {
+        let lent = &circuit.ends[index];
+        let Some(client) = self.clients.get(&lent.client) else {
+            return;
+        };
+        let socket = MailSocket {
+            pid: client.pid,
+            place: format!("{}/{}", circuit.mailbox, file_of(client.role)),
+            // The node may not have seen the replies for all of them.
+            messages: client.messages / 2,
+        };
+        let (end, way) = (2 * circuit.number + index as u64, circuit.way);
+        self.circuits
+            .tell(&lent.session, move |session| session.node.lend(end, socket, way));
+    }
+
+    /// Handles a node's message about a circuit or a node-to-node connection.
+    pub(super) fn hear_node(&mut self, now: Now, message: CircuitMessage) {
+        let ways = &mut self.circuits.ways;
+        let text = match message.event {
+            CircuitEvent::Mark(mark) => {
+                let way = message.end;
+                if let Some(beyond) = ways.beyond(way, message.session) {
+                    self.circuits.mark(&beyond, way, mark);
+                }
+                return;
+            }
+            CircuitEvent::Parted => ways.part(message.end, message.session),
+            CircuitEvent::Joined(outcome) => ways.joined(message.end, message.session, outcome),
+            _ => return self.hear_end(now, message),
+        };
+        if let Some(text) = text {
+            self.hub.record(now, Kind::Link, 0, text);
+        }
+    }
+
+    /// Handles a node's message about a delegated mailbox connection.
+    fn hear_end(&mut self, now: Now, message: CircuitMessage) {
+        let index = (message.end % 2) as usize;
+        let is_its = |lent: &Lent| {
+            let session = lent.session.upgrade();
+            session.is_some_and(|session| session.number == message.session)
+        };
+        let of_number = |circuit: &Circuit| circuit.number == message.end / 2;
+        let found = self
+            .circuits
+            .all
+            .iter_mut()
+            .find(|circuit| of_number(circuit) && is_its(&circuit.ends[index]));
+        let Some(circuit) = found else { return };
+        match message.event {
+            CircuitEvent::Lent if circuit.stage == Stage::Beginning && index == 0 => {
+                circuit.stage = Stage::Front(Instant::now());
+                let front = circuit.ends[0].client;
+                self.hear(now, front);
+            }
+            CircuitEvent::Lent if matches!(circuit.stage, Stage::Back(_)) => circuit.stage = Stage::Both,
+            CircuitEvent::GivesUp => drop(self.circuits.recall(of_number)),
+            CircuitEvent::Passed(bytes) => {
+                let pid = |end: &Lent| self.clients.get(&end.client).map_or(0, |client| client.pid);
+                let [front, back] = &circuit.ends;
+                let between = (pid(front), pid(back));
+                self.hub.record_passed(now, &circuit.mailbox, between, bytes);
+            }
+            CircuitEvent::Returned(state) => {
+                // A malformed state counts as an empty one.
+                circuit.ends[index].returned = Some(wire::decode(&state).unwrap_or_default());
+            }
+            CircuitEvent::Lent | CircuitEvent::Mark(_) | CircuitEvent::Parted | CircuitEvent::Joined(_) => {}
+        }
+    }
+
+    /// Advances each circuit's state machine: delegates the reader's connection, and removes circuits whose
+    /// connections have been returned.
+    pub(super) fn advance_circuits(&mut self, now: Now) {
+        for place in (0..self.circuits.all.len()).rev() {
+            let circuit = &self.circuits.all[place];
+            let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
+            match circuit.stage {
+                // Setup timed out because a guest is neither reading nor writing.
+                Stage::Front(since) | Stage::Back(since) if since.elapsed() >= BEGINNING_TIME_MAX => {
+                    let number = circuit.number;
+                    self.circuits.recall(|circuit| circuit.number == number);
+                }
+                Stage::Front(_) => {
+                    let [from, to] = [front, back].map(|end| Connection(end.client));
+                    let client = self.clients.get(&front.client);
+                    let is_quiet =
+                        client.is_some_and(Client::is_quiet) && self.hub.can_lend(&circuit.mailbox, from, to);
+                    if is_quiet {
+                        self.give(circuit, 1);
+                        let pid = client.map_or(0, |client| client.pid);
+                        let text = format!("messages of {} bypass home", circuit.mailbox);
+                        self.hub.record(now, Kind::Message, pid, text);
+                        self.circuits.all[place].stage = Stage::Back(Instant::now());
+                    }
+                }
+                Stage::Ending(since) => {
+                    let is_over = |end: &Lent| {
+                        end.returned.is_some()
+                            || end.session.upgrade().is_none_or(|session| session.is_over())
+                    };
+                    if is_over(front) && (is_over(back) || since.elapsed() >= LEASE) {
+                        let circuit = self.circuits.all.remove(place);
+                        self.take_back(now, &circuit);
+                    }
+                }
+                Stage::Beginning | Stage::Back(_) | Stage::Both => {}
+            }
+        }
+    }
+
+    /// Returns the time until [`advance_circuits`](Self::advance_circuits) must run to handle a timeout.
+    pub(super) fn circuits_due(&self) -> Option<Duration> {
+        let due = |circuit: &Circuit| match circuit.stage {
+            Stage::Front(since) | Stage::Back(since) => Some(since + BEGINNING_TIME_MAX),
+            Stage::Ending(since) => Some(since + LEASE),
+            Stage::Beginning | Stage::Both => None,
+        };
+        // Once the lease has expired, only the end of a session makes progress, and that is polled every
+        // second.
+        let left = |due: Instant| due.checked_duration_since(Instant::now());
+        let all = self.circuits.all.iter().filter_map(due).filter_map(left);
+        all.min().map(|left| left + Duration::from_millis(1))
+    }
+
+    /// Tears down a circuit, so that its messages pass through home again.
+    fn take_back(&mut self, now: Now, circuit: &Circuit) {
+        let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
+        let settled = settle(circuit.is_call, front.returned.as_ref(), back.returned.as_ref());
+        if let Some(client) = self.clients.get_mut(&front.client) {
+            client.take_back(settled.written, &settled.answers);
+        }
+        if let Some(client) = self.clients.get_mut(&back.client) {
+            client.has_next = settled.in_hand;
+        }
+        for (end, lent) in (2 * circuit.number..).zip(&circuit.ends) {
+            self.circuits
+                .tell(&lent.session, move |session| session.node.restore(end));
+        }
+        if back.returned.as_ref().is_some_and(|back| back.read > 0) {
+            let text = format!("messages of {} are routed through home again", circuit.mailbox);
+            let pid = self.clients.get(&front.client).map_or(0, |client| client.pid);
+            self.hub.record(now, Kind::Message, pid, text);
+        }
+        if back.returned.is_none() {
+            // The reader may have consumed a message, so no other client may receive it.
+            let lost = Connection(back.client);
+            self.hub.reached(now, lost);
+            self.hear(now, front.client);
+            self.clients.remove(&back.client);
+            self.hub.close(now, lost);
+        }
+        // The writer's messages are older than those of the blocked clients.
+        self.listening.push(front.client);
+        self.listening.push(back.client);
+        self.listening.extend(self.circuits.waiting.drain());
+    }
+}

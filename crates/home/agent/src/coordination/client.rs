@@ -1,0 +1,381 @@
+//! A client connection to the coordination service.
+
+use std::collections::VecDeque;
+use std::io::IoSlice;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Weak};
+
+use afield_coordination::protocol::{Assembler, Line, PACKET_BYTES_MAX, first_packet};
+use afield_home_sys::stream::has_unread;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
+
+use super::super::session::Session;
+use super::circuits::MESSAGES_MIN;
+
+/// Maximum number of bytes queued for a client that is not reading.
+const PENDING_BYTES_MAX: usize = 16 << 20;
+
+/// Requested socket send buffer size. The kernel may be configured to grant less.
+const SEND_BUFFER_BYTES: usize = 2 << 20;
+
+/// Determines how a client's packets are interpreted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The client speaks the full coordination protocol.
+    Protocol,
+    /// Each packet is a message to a mailbox.
+    Sender,
+    /// Each packet is a request to a mailbox, for which the client receives a reply.
+    Caller,
+    /// The client receives messages. Reading a message acknowledges it.
+    Receiver,
+    /// The client receives messages and replies to each.
+    Server,
+}
+
+/// The client has disconnected or must be dropped.
+#[derive(Debug)]
+pub(super) struct Gone;
+
+/// The outcome of sending a reply to a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Told {
+    /// The reply was sent or queued.
+    Sent,
+    /// The reply was sent or queued, and the client's next requests should now be read.
+    Listens,
+    /// The connection must be closed: the reply does not fit the client's role, or the client is not reading.
+    Over,
+}
+
+/// The state of one client connection.
+#[derive(Debug)]
+pub(super) struct Client {
+    socket: OwnedFd,
+    /// Pid of the process that connected.
+    pub pid: u32,
+    pub role: Role,
+    /// The mailbox whose socket the client connected to, if any.
+    pub mailbox: Option<Arc<str>>,
+    /// Number of messages that the client has written or read through home.
+    pub messages: u64,
+    /// Value of `messages` at which the client's mailbox is delegated to the nodes.
+    pub messages_min: u64,
+    /// The session to which this connection was last delegated.
+    pub lent_to: Weak<Session>,
+    /// The client already read the next message while its connection was delegated to a node.
+    pub has_next: bool,
+    /// A request deferred until its mailbox has been recalled from the nodes.
+    postponed: Option<(String, Vec<u8>)>,
+    /// Messages that the client wrote while its connection was delegated to a node.
+    packets: VecDeque<Vec<u8>>,
+    /// The session of the node where the client runs, if it is a guest.
+    pub session: Weak<Session>,
+    /// The client's node is unreachable.
+    pub is_lost: bool,
+    assembler: Assembler,
+    /// Outgoing packets that did not fit in the socket buffer.
+    pending: VecDeque<Vec<u8>>,
+    pending_bytes: usize,
+    /// The client's last message is still outstanding, so its next one is not read yet.
+    is_sending: bool,
+    /// Number of the message delivered to the client and not yet acknowledged.
+    holds: Option<u64>,
+    /// The client disconnected without reading the message delivered to it.
+    left_unread: bool,
+}
+
+impl Client {
+    /// Wraps a newly accepted connection.
+    pub fn new(socket: OwnedFd, pid: u32, role: Role, mailbox: Option<Arc<str>>) -> Self {
+        let _ = sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES);
+        Self {
+            socket,
+            pid,
+            role,
+            mailbox,
+            messages: 0,
+            messages_min: MESSAGES_MIN,
+            lent_to: Weak::new(),
+            has_next: false,
+            postponed: None,
+            packets: VecDeque::new(),
+            session: Weak::new(),
+            is_lost: false,
+            assembler: Assembler::default(),
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+            is_sending: false,
+            holds: None,
+            left_unread: false,
+        }
+    }
+
+    /// Returns the implicit initial request of the client's role, if any.
+    pub fn first_request(&self) -> Option<&'static str> {
+        matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
+    }
+
+    /// Returns whether the client has migrated to `session` since its connection was last delegated.
+    pub fn has_moved_to(&self, session: &Arc<Session>) -> bool {
+        self.lent_to.strong_count() > 0 && !self.lent_to.ptr_eq(&Arc::downgrade(session))
+    }
+
+    /// Returns the client's next request without blocking. `buffer` must be large enough for one packet.
+    pub fn next(&mut self, buffer: &mut [u8]) -> Result<Option<(String, Vec<u8>)>, Gone> {
+        if let Some(said) = self.postponed.take() {
+            return Ok(Some(said));
+        }
+        if !self.is_sending
+            && let Some(packet) = self.packets.pop_front()
+        {
+            return Ok(Some(self.write(packet)));
+        }
+        self.flush()?;
+        if self.role == Role::Receiver
+            && let Some(number) = self.holds
+            && !has_unread(self.socket.as_fd())
+            && !self.has_hung_up()
+        {
+            self.holds = None;
+            return Ok(Some((format!("receive done={number}"), Vec::new())));
+        }
+        while !self.is_sending {
+            let count = match rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::DONTWAIT) {
+                Ok((0, _)) if self.has_hung_up() => {
+                    self.left_unread |= self.has_left_unread();
+                    return Err(Gone);
+                }
+                Ok((count, _)) => count,
+                Err(Errno::INTR) => continue,
+                Err(Errno::AGAIN) => return Ok(None),
+                Err(errno) => {
+                    self.left_unread |= errno == Errno::CONNRESET;
+                    return Err(Gone);
+                }
+            };
+            let packet = &buffer[..count];
+            match self.role {
+                Role::Protocol => match self.assembler.packet(packet) {
+                    Ok(Some(message)) => return Ok(Some(message)),
+                    Ok(None) => {}
+                    Err(error) => {
+                        // The rest of the stream cannot be parsed reliably.
+                        let text = format!("error code=malformed\n{error}");
+                        let _ = self.send(text.as_bytes(), &[]);
+                        return Err(Gone);
+                    }
+                },
+                Role::Sender | Role::Caller => {
+                    let packet = packet.to_vec();
+                    return Ok(Some(self.write(packet)));
+                }
+                Role::Server => {
+                    if let Some(number) = self.holds.take() {
+                        return Ok(Some((format!("receive done={number}"), packet.to_vec())));
+                    }
+                }
+                Role::Receiver => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Converts a packet from a sender or caller into a `send` or `call` request.
+    fn write(&mut self, packet: Vec<u8>) -> (String, Vec<u8>) {
+        self.is_sending = true;
+        self.messages += 1;
+        let verb = if self.role == Role::Caller { "call" } else { "send" };
+        (verb.to_owned(), packet)
+    }
+
+    /// Defers a request, so that [`next`](Self::next) returns it again.
+    pub fn postpone(&mut self, said: (String, Vec<u8>)) {
+        self.postponed = Some(said);
+    }
+
+    /// Returns whether home has handled everything that the client has written.
+    pub fn is_quiet(&self) -> bool {
+        !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
+    }
+
+    /// Resumes a connection returned by a node, with the messages that the client wrote meanwhile and the
+    /// replies it has not read.
+    pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
+        self.packets.extend(written);
+        for answer in answers {
+            // A disconnect is detected separately.
+            let _ = self.send(answer, &[]);
+        }
+    }
+
+    /// Returns the acknowledgement to submit for a receiver that disconnected after reading its message.
+    pub fn last_request(&self) -> Option<String> {
+        let number = self
+            .holds
+            .filter(|_| self.role == Role::Receiver && !self.left_unread)?;
+        Some(format!("done number={number}"))
+    }
+
+    /// Sends a reply from the hub, translated for the client's role.
+    pub fn answer(&mut self, line: &str, body: Option<Arc<Vec<u8>>>) -> Told {
+        let body = body.as_deref().map_or(&[][..], Vec::as_slice);
+        let sent = match (self.role, Line::new(line).verb()) {
+            (Role::Protocol, _) => self.send_message(line, body),
+            (Role::Sender, "sent") | (Role::Caller, "answer") => {
+                self.is_sending = false;
+                let sent = match self.role {
+                    Role::Caller => self.send(body, &[]),
+                    _ => Ok(()),
+                };
+                return sent.map_or(Told::Over, |()| Told::Listens);
+            }
+            (Role::Receiver | Role::Server, "message") => {
+                self.holds = Line::new(line).number("number").ok().flatten();
+                self.messages += 1;
+                match std::mem::take(&mut self.has_next) {
+                    true => Ok(()),
+                    false => self.send(body, &[]),
+                }
+            }
+            // Replies to acknowledgements. `late` means that another client has the message now.
+            (Role::Receiver | Role::Server, "ok" | "late") => Ok(()),
+            _ => Err(Gone),
+        };
+        sent.map_or(Told::Over, |()| Told::Sent)
+    }
+
+    fn send_message(&mut self, line: &str, body: &[u8]) -> Result<(), Gone> {
+        let (first, with_it) = first_packet(line, body);
+        self.send(&first, &body[..with_it])?;
+        for packet in body[with_it..].chunks(PACKET_BYTES_MAX) {
+            self.send(packet, &[])?;
+        }
+        Ok(())
+    }
+
+    /// Sends a packet, or queues it if the socket buffer is full.
+    pub fn send(&mut self, head: &[u8], rest: &[u8]) -> Result<(), Gone> {
+        if self.pending.is_empty() && self.try_send(head, rest)? {
+            return Ok(());
+        }
+        self.pending_bytes += head.len() + rest.len();
+        self.pending.push_back([head, rest].concat());
+        match self.pending_bytes {
+            bytes if bytes > PENDING_BYTES_MAX => Err(Gone),
+            _ => Ok(()),
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), Gone> {
+        while let Some(packet) = self.pending.pop_front() {
+            if !self.try_send(&packet, &[])? {
+                self.pending.push_front(packet);
+                break;
+            }
+            self.pending_bytes -= packet.len();
+        }
+        Ok(())
+    }
+
+    /// Sends a packet without blocking. Returns `false` if the socket buffer is full.
+    fn try_send(&mut self, head: &[u8], rest: &[u8]) -> Result<bool, Gone> {
+        let slices = [IoSlice::new(head), IoSlice::new(rest)];
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        loop {
+            let mut nothing = SendAncillaryBuffer::default();
+            return match rustix::net::sendmsg(&self.socket, &slices, &mut nothing, flags) {
+                Ok(_) => Ok(true),
+                Err(Errno::INTR) => continue,
+                Err(Errno::AGAIN | Errno::NOBUFS) => Ok(false),
+                // The client is gone, or the message exceeds the packet size limit. Another kind of client
+                // may still receive it.
+                Err(_) => {
+                    self.left_unread = true;
+                    Err(Gone)
+                }
+            };
+        }
+    }
+
+    /// Returns whether the client disconnected with unread data. The kernel signals the hangup first, then
+    /// sets `ECONNRESET`, and then drops the data.
+    fn has_left_unread(&self) -> bool {
+        has_unread(self.socket.as_fd()) || sockopt::socket_error(&self.socket) == Ok(Err(Errno::CONNRESET))
+    }
+
+    fn has_hung_up(&self) -> bool {
+        self.has(PollFlags::RDHUP)
+    }
+
+    fn has(&self, events: PollFlags) -> bool {
+        let mut polls = [PollFd::new(&self.socket, events)];
+        let at_once = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        poll(&mut polls, Some(&at_once)).is_ok_and(|count| count > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+    use super::*;
+
+    fn connect(role: Role) -> (Client, OwnedFd) {
+        let flags = SocketFlags::CLOEXEC;
+        let (socket, peer) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
+        (Client::new(socket, 1, role, None), peer)
+    }
+
+    #[test]
+    fn messages_written_while_lent_come_first() {
+        let mut buffer = [0; 8];
+        let (mut client, peer) = connect(Role::Sender);
+        assert!(client.is_quiet());
+        rustix::net::send(&peer, b"later", SendFlags::empty()).unwrap();
+        client.take_back(vec![b"first".to_vec()], &[]);
+        assert!(!client.is_quiet());
+        for message in ["first", "later"] {
+            let said = client.next(&mut buffer).unwrap();
+            assert_eq!(said, Some(("send".to_owned(), message.into())));
+            assert_eq!(client.next(&mut buffer).unwrap(), None);
+            assert_eq!(client.answer("sent", None), Told::Listens);
+        }
+        assert!(client.is_quiet());
+    }
+
+    #[test]
+    fn a_server_does_not_get_a_message_twice() {
+        let (mut client, peer) = connect(Role::Server);
+        client.has_next = true;
+        for message in [1, 2] {
+            let told = client.answer("message number=7", Some(Arc::new(vec![message])));
+            assert_eq!(told, Told::Sent);
+        }
+        let mut buffer = [0; 8];
+        let (count, _) = rustix::net::recv(&peer, &mut buffer[..], RecvFlags::DONTWAIT).unwrap();
+        assert_eq!(buffer[..count], [2]);
+    }
+
+    /// However early the disconnect is noticed, the unread message must remain available to other receivers.
+    #[test]
+    fn a_receiver_that_ends_has_not_done_with_what_it_has_not_read() {
+        let mut buffer = [0; 8];
+        for _ in 0..1000 {
+            let (mut client, peer) = connect(Role::Receiver);
+            let told = client.answer("message number=7", Some(Arc::new(vec![1])));
+            assert_eq!(told, Told::Sent);
+            let end = std::thread::spawn(move || drop(peer));
+            while let Ok(said) = client.next(&mut buffer) {
+                assert_eq!(said, None);
+            }
+            assert_eq!(client.last_request(), None);
+            end.join().unwrap();
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! The coordination thread's input queue: process events for the event log, and nodes' messages about
+//! circuits.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Mutex;
+
+use afield_coordination::events::Kind;
+use afield_home_sys::thread::lock;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::circuits::{CircuitEvent, CircuitMessage};
+
+/// Maximum number of queued log events.
+const EVENTS_MAX: usize = 16_384;
+
+/// Per-node queue limits, so that one node cannot crowd out others. The lower applies to log-only messages,
+/// the higher to messages that a circuit needs to make progress.
+const PASSED_MAX: usize = 4096;
+const MESSAGES_MAX: usize = 8192;
+
+/// An entry in the coordination thread's input queue.
+#[derive(Debug)]
+pub(super) enum News {
+    /// A log event: kind, pid and description.
+    Event(Kind, u32, String),
+    /// A node's message about a delegated mailbox or a node-to-node connection.
+    Circuit(CircuitMessage),
+}
+
+/// The queued entries, with counts per source.
+#[derive(Debug, Default)]
+struct Queue {
+    news: Vec<News>,
+    events: usize,
+    /// Number of queued node messages, by session number.
+    messages: HashMap<u64, usize>,
+}
+
+/// The coordination thread's input queue, with an eventfd that is readable while the queue is not empty.
+#[derive(Debug)]
+pub(crate) struct Journal {
+    queue: Mutex<Queue>,
+    wake: OwnedFd,
+}
+
+impl Journal {
+    /// Creates an empty queue.
+    pub fn new() -> io::Result<Self> {
+        Ok(Self {
+            queue: Mutex::default(),
+            wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+        })
+    }
+
+    /// Queues a process event for the log, or drops it if the queue is full.
+    pub fn record(&self, kind: Kind, pid: u32, text: String) {
+        let mut queue = lock(&self.queue);
+        if queue.events < EVENTS_MAX {
+            queue.events += 1;
+            self.add(&mut queue, News::Event(kind, pid, text));
+        }
+    }
+
+    /// Queues a node's message, or drops it if that node is over its limit.
+    pub fn pass(&self, message: CircuitMessage) {
+        let most = match message.event {
+            CircuitEvent::Passed(_) => PASSED_MAX,
+            _ => MESSAGES_MAX,
+        };
+        let mut queue = lock(&self.queue);
+        let count = queue.messages.entry(message.session).or_default();
+        if *count < most {
+            *count += 1;
+            self.add(&mut queue, News::Circuit(message));
+        }
+    }
+
+    fn add(&self, queue: &mut Queue, one: News) {
+        queue.news.push(one);
+        if queue.news.len() == 1 {
+            let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+        }
+    }
+
+    /// Removes and returns all entries, oldest first.
+    pub(super) fn take(&self) -> Vec<News> {
+        let mut queue = lock(&self.queue);
+        if !queue.news.is_empty() {
+            let _ = rustix::io::read(&self.wake, &mut [0; 8]);
+        }
+        std::mem::take(&mut *queue).news
+    }
+}
+
+impl AsFd for Journal {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.wake.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use afield_home_sys::stream::ready_for;
+    use rustix::event::PollFlags;
+
+    use super::*;
+
+    #[test]
+    fn nobody_takes_the_room_of_others() {
+        let journal = Journal::new().unwrap();
+        let is_readable = || !ready_for(journal.as_fd(), PollFlags::IN).is_empty();
+        let pass = |session, event| {
+            let end = 2;
+            journal.pass(CircuitMessage { session, end, event });
+        };
+        assert!(!is_readable());
+        for _ in 0..=EVENTS_MAX {
+            journal.record(Kind::Start, 1, String::new());
+            pass(1, CircuitEvent::Passed(1));
+        }
+        for _ in 0..=MESSAGES_MAX {
+            pass(1, CircuitEvent::GivesUp);
+        }
+        pass(2, CircuitEvent::Lent);
+        assert!(is_readable());
+        let news = journal.take();
+        assert_eq!(news.len(), EVENTS_MAX + MESSAGES_MAX + 1);
+        let is_lent = |news: &News| matches!(news, News::Circuit(message) if matches!(message.event, CircuitEvent::Lent));
+        assert!(news.last().is_some_and(is_lent));
+        assert!(!is_readable());
+        assert!(journal.take().is_empty());
+    }
+}

@@ -1,0 +1,488 @@
+//! The coordination service: locks, mailboxes and names for this home's programs, wherever they run.
+//!
+//! Clients connect to sockets in the agent's runtime directory: either `hub.sock`, which speaks the hub
+//! protocol, or the sockets of an opened mailbox ([`mail_sockets`]), where each packet is a message. One
+//! thread owns all connections and the hub, the state machine that makes all decisions
+//! ([`afield_coordination::hub`]).
+//!
+//! A guest's connection is held by its deputy, so it survives migration and stays open while the node is
+//! unreachable. Once a second, the thread therefore checks which clients are guests whose link is down, and
+//! reports them to the hub.
+
+mod cached_locks;
+mod circuits;
+mod client;
+mod journal;
+mod mail_sockets;
+mod peer_routes;
+mod tokens;
+
+use std::collections::HashMap;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use afield_coordination::Connection;
+use afield_coordination::events::Kind;
+use afield_coordination::hub::{Hub, Now};
+use afield_coordination::protocol::Line;
+use afield_link::packets::AUTHORITY_SILENCE_MAX;
+use afield_link::secure::Identity;
+use rustix::event::{Timespec, epoll};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
+
+use crate::session::Session;
+use crate::{Agent, now_ms};
+use cached_locks::Travel;
+use circuits::Circuits;
+pub(super) use circuits::{CircuitEvent, CircuitMessage};
+use client::{Client, Role, Told};
+pub(super) use journal::Journal;
+use journal::News;
+use mail_sockets::{MailSockets, SOCKETS};
+use tokens::Tokens;
+
+/// Name of the main coordination socket in the agent's runtime directory.
+const SOCKET: &str = "hub.sock";
+
+/// Marker file that exists while an agent may have granted locks.
+const MARK: &str = "hub.open";
+
+/// Maximum number of concurrent clients.
+const CLIENTS_MAX: usize = 16_384;
+
+/// Maximum packet size for any kind of client.
+const SOCKET_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum number of consecutive requests handled from one client before serving others.
+const TURN_MAX: u32 = 64;
+
+/// Interval between checks of which clients are reachable.
+const LOOK_PERIOD: Duration = Duration::from_secs(1);
+
+/// Maximum number of events per `epoll_wait` call.
+const EVENTS: usize = 64;
+
+/// Epoll tokens of the main socket and the journal. All other tokens identify connections or mailbox sockets.
+const LISTENER: u64 = 0;
+const JOURNAL: u64 = 1;
+const FIRST_NUMBER: u64 = 2;
+
+/// Usage of the coordination service, published for other threads.
+#[derive(Debug, Default)]
+pub(crate) struct Holdings {
+    /// The service has clients or stored messages, so the agent is not idle.
+    pub in_use: AtomicBool,
+    /// Total number of held locks, published services and stored messages.
+    pub count: AtomicUsize,
+}
+
+/// State of the coordination thread.
+pub(crate) struct Service {
+    agent: Weak<Agent>,
+    hub: Hub,
+    epoll: OwnedFd,
+    listener: OwnedFd,
+    mail: MailSockets,
+    journal: Arc<Journal>,
+    holdings: Arc<Holdings>,
+    tokens: Tokens,
+    travel: Travel,
+    clients: HashMap<u64, Client>,
+    /// Clients to read again, because they may have requests that were deferred.
+    listening: Vec<u64>,
+    circuits: Circuits,
+    /// Clients that have just read a mailbox message.
+    received: Vec<u64>,
+    /// Receive buffer for one packet.
+    buffer: Vec<u8>,
+    next_number: u64,
+    /// No locks are granted before this time.
+    closed_until: Option<Instant>,
+    started: Instant,
+    looked: Instant,
+}
+
+/// Removes the coordination sockets and the marker file when the agent exits.
+pub(crate) fn remove_sockets(runtime: &Path) {
+    let _ = std::fs::remove_file(runtime.join(SOCKET));
+    let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
+    let _ = std::fs::remove_file(runtime.join(MARK));
+}
+
+/// Creates the marker file. If it already exists, the previous agent was killed and its lock holders need
+/// time to notice and exit; the result is then the end of that grace period.
+fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
+    let made = std::fs::File::create_new(runtime.join(MARK));
+    match made {
+        Ok(_) => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            Ok(Some(Instant::now() + AUTHORITY_SILENCE_MAX))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Creates a listening `SOCK_SEQPACKET` socket at `path`.
+fn listen(path: &Path) -> io::Result<OwnedFd> {
+    let _ = std::fs::remove_file(path);
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
+    rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    rustix::net::listen(&socket, 128)?;
+    Ok(socket)
+}
+
+impl Service {
+    /// Creates the service and starts listening. `state` is the directory for data that must survive a
+    /// reboot.
+    pub fn new(agent: &Arc<Agent>, state: &Path) -> io::Result<Self> {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let runtime = agent.options.runtime.path();
+        let listener = listen(&runtime.join(SOCKET))?;
+        let journal = Arc::clone(&agent.journal);
+        let add = |descriptor: &dyn AsFd, number| {
+            let data = epoll::EventData::new_u64(number);
+            epoll::add(&epoll, descriptor.as_fd(), data, epoll::EventFlags::IN)
+        };
+        add(&listener, LISTENER)?;
+        add(&*journal, JOURNAL)?;
+        let mut seed = [0; 8];
+        rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
+        Ok(Self {
+            agent: Arc::downgrade(agent),
+            // Logical time can restart at 0, because the previous agent's log is gone.
+            hub: Hub::new(u64::from_ne_bytes(seed), 0),
+            epoll,
+            listener,
+            mail: MailSockets::new(runtime),
+            journal,
+            holdings: Arc::clone(&agent.holdings),
+            tokens: Tokens::new(state),
+            travel: Travel::default(),
+            clients: HashMap::new(),
+            listening: Vec::new(),
+            circuits: Circuits::default(),
+            received: Vec::new(),
+            buffer: vec![0; SOCKET_BYTES_MAX],
+            next_number: FIRST_NUMBER,
+            closed_until: closed_until(runtime)?,
+            started: Instant::now(),
+            looked: Instant::now(),
+        })
+    }
+
+    /// Serves clients until the process exits.
+    pub fn serve(mut self) {
+        loop {
+            if let Err(error) = self.serve_once() {
+                tracing::warn!("locks, mail and names: {error}");
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
+    }
+
+    fn serve_once(&mut self) -> io::Result<()> {
+        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
+        let timeout = self.timeout().map(|left| Timespec {
+            tv_sec: left.as_secs() as i64,
+            tv_nsec: i64::from(left.subsec_nanos()),
+        });
+        let (events, _) = match epoll::wait(&self.epoll, &mut events[..], timeout.as_ref()) {
+            Ok(events) => events,
+            Err(Errno::INTR) => return Ok(()),
+            Err(errno) => return Err(errno.into()),
+        };
+        let now = self.now();
+        // Record process events before handling those processes' requests.
+        for news in self.journal.take() {
+            match news {
+                News::Event(kind, pid, text) => {
+                    self.hub.record(now, kind, pid, text);
+                }
+                News::Circuit(message) => self.hear_node(now, message),
+            }
+        }
+        let mut accepted = Ok(());
+        for event in events.iter() {
+            match event.data.u64() {
+                JOURNAL => {}
+                LISTENER => accepted = accepted.and(self.accept(None)),
+                number if self.mail.is_listener(number) => accepted = accepted.and(self.accept(Some(number))),
+                // Client events are edge-triggered, so handle them even if an accept has failed.
+                number => self.hear(now, number),
+            }
+        }
+        if self.hub.deadline().is_some_and(|deadline| deadline <= now.time) {
+            self.hub.advance(now);
+        }
+        self.open_locks(now);
+        if self.looked.elapsed() >= LOOK_PERIOD {
+            self.looked = Instant::now();
+            self.look_for_lost(now);
+        }
+        self.tell(now);
+        for number in std::mem::take(&mut self.received) {
+            self.lend(number);
+        }
+        self.advance_circuits(now);
+        for number in std::mem::take(&mut self.listening) {
+            self.hear(now, number);
+        }
+        self.holdings.count.store(self.hub.holdings(), Ordering::Relaxed);
+        self.holdings
+            .in_use
+            .store(self.hub.is_in_use(), Ordering::Relaxed);
+        accepted
+    }
+
+    fn now(&self) -> Now {
+        Now {
+            time: self.started.elapsed(),
+            wall_ms: now_ms(),
+        }
+    }
+
+    /// Returns the time until the next timer or deferred work is due.
+    fn timeout(&self) -> Option<Duration> {
+        if !self.listening.is_empty() {
+            return Some(Duration::ZERO);
+        }
+        let due = self.hub.deadline();
+        let due = due.map(|due| due.saturating_sub(self.started.elapsed()) + Duration::from_millis(1));
+        let look = (!self.clients.is_empty()).then(|| LOOK_PERIOD.saturating_sub(self.looked.elapsed()));
+        let closed = self
+            .closed_until
+            .map(|until| until.saturating_duration_since(Instant::now()));
+        due.into_iter()
+            .chain(look)
+            .chain(closed)
+            .chain(self.circuits_due())
+            .min()
+    }
+
+    /// Accepts pending connections on a mailbox's socket, or on the main socket if `listener` is `None`.
+    fn accept(&mut self, listener: Option<u64>) -> io::Result<()> {
+        loop {
+            let socket = match listener.map(|number| self.mail.listener(number)) {
+                Some(Some((socket, _, _))) => socket.as_fd(),
+                Some(None) => return Ok(()),
+                None => self.listener.as_fd(),
+            };
+            let accepted = rustix::net::accept_with(socket, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK);
+            let socket = match accepted {
+                Ok(socket) => socket,
+                Err(Errno::AGAIN) => return Ok(()),
+                Err(Errno::INTR | Errno::CONNABORTED) => continue,
+                Err(errno) => return Err(errno.into()),
+            };
+            let peer = sockopt::socket_peercred(&socket)?;
+            if peer.uid != rustix::process::geteuid() || self.clients.len() >= CLIENTS_MAX {
+                continue;
+            }
+            let (mailbox, role) = match listener.and_then(|number| self.mail.listener(number)) {
+                Some((_, mailbox, role)) => (Some(mailbox), role),
+                None => (None, Role::Protocol),
+            };
+            let number = self.next_number;
+            self.next_number += 1;
+            let pid = peer.pid.as_raw_nonzero().get() as u32;
+            let data = epoll::EventData::new_u64(number);
+            // Edge-triggered, so that a client that does not read costs nothing.
+            let flags = epoll::EventFlags::IN
+                | epoll::EventFlags::OUT
+                | epoll::EventFlags::RDHUP
+                | epoll::EventFlags::ET;
+            epoll::add(&self.epoll, &socket, data, flags)?;
+            self.hub.open(Connection(number), pid, mailbox.clone());
+            let mut client = Client::new(socket, pid, role, mailbox);
+            if let Some(line) = client.first_request() {
+                let now = self.now();
+                match self
+                    .circuits
+                    .keeps_waiting(number, client.mailbox.as_deref(), line)
+                {
+                    true => client.postpone((line.to_owned(), Vec::new())),
+                    false => self.hub.message(now, Connection(number), line, Vec::new()),
+                }
+            }
+            self.clients.insert(number, client);
+        }
+    }
+
+    /// Handles activity on a client's connection: requests, consumed messages or a disconnect.
+    fn hear(&mut self, now: Now, number: u64) {
+        let connection = Connection(number);
+        for turn in 0.. {
+            let Some(client) = self.clients.get_mut(&number) else {
+                return;
+            };
+            if turn == TURN_MAX {
+                self.listening.push(number);
+                return;
+            }
+            let Ok(said) = client.next(&mut self.buffer) else {
+                if self.circuits.keeps(number) {
+                    return;
+                }
+                break;
+            };
+            let Some((line, body)) = said else { return };
+            if self
+                .circuits
+                .keeps_waiting(number, client.mailbox.as_deref(), &line)
+            {
+                client.postpone((line, body));
+                return;
+            }
+            if matches!(client.role, Role::Receiver | Role::Server) {
+                self.received.push(number);
+            }
+            let answer = self.prepare(now, &line);
+            match (answer, self.clients.get_mut(&number)) {
+                (Some(text), Some(client)) => {
+                    if client.send(text.as_bytes(), &[]).is_err() {
+                        break;
+                    }
+                }
+                _ => self.hub.message(now, connection, &line, body),
+            }
+            // Send pending replies before reading the next request.
+            self.tell(now);
+        }
+        // A message that the client has read stays consumed, even though the client then disconnected.
+        if let Some(client) = self.clients.remove(&number) {
+            if let Some(line) = client.last_request() {
+                self.hub.message(now, connection, &line, Vec::new());
+            }
+            self.hub.close(now, connection);
+        }
+    }
+
+    /// Performs the I/O that a request needs before the hub sees it. Returns the reply if the hub has nothing
+    /// left to do.
+    fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
+        let least = match line.split(' ').next() {
+            Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,
+            Some("raise") => {
+                let token = Line::new(line).number::<u64>("token").ok().flatten();
+                token.filter(|token| *token >= self.hub.tokens_end())?
+            }
+            Some("open") => return Some(self.open_mailbox(line)),
+            Some("travel") => return Some(self.have_kept(line)),
+            _ => return None,
+        };
+        match self.tokens.reserve_above(least) {
+            Ok(tokens) => {
+                self.hub.add_tokens(now, tokens);
+                None
+            }
+            Err(error) => Some(format!("error code=state\n{error}")),
+        }
+    }
+
+    /// Starts granting locks once the grace period after an agent crash has ended.
+    fn open_locks(&mut self, now: Now) {
+        if self.closed_until.is_some_and(|until| until <= Instant::now()) {
+            self.closed_until = None;
+            self.add_tokens(now);
+        }
+    }
+
+    fn add_tokens(&mut self, now: Now) {
+        match self.tokens.reserve() {
+            Ok(tokens) => self.hub.add_tokens(now, tokens),
+            // The next lock request reports the error to its client.
+            Err(error) => tracing::warn!("{error}"),
+        }
+    }
+
+    /// Handles a `travel` request, which caches a lock shared between homes here while it is uncontended.
+    fn have_kept(&self, line: &str) -> String {
+        let Some(agent) = self.agent.upgrade() else {
+            return "error code=agent\nthe agent ends".to_owned();
+        };
+        let identity = Identity::load_or_make(&agent.options.key).map_err(|error| error.to_string());
+        let runtime = agent.options.runtime.path().to_owned();
+        let kept = identity.and_then(|identity| self.travel.keep(Line::new(line), runtime, identity));
+        kept.map_or_else(|why| format!("error code=travel\n{why}"), |()| "ok".to_owned())
+    }
+
+    fn open_mailbox(&mut self, line: &str) -> String {
+        let line = Line::new(line);
+        let first_number = self.next_number;
+        self.next_number += SOCKETS.len() as u64;
+        let opened = line
+            .name()
+            .map_err(|error| error.to_string())
+            .and_then(|name| self.mail.open(&name, first_number, &self.epoll));
+        let id = line.value("id").map(|id| format!(" id={id}")).unwrap_or_default();
+        match opened {
+            Ok(directory) => format!("opened{id}\n{}", directory.display()),
+            Err(why) => format!("error code=mailbox{id}\n{why}"),
+        }
+    }
+
+    /// Sends the hub's pending replies to their clients.
+    fn tell(&mut self, now: Now) {
+        if self.closed_until.is_none() && self.hub.lacks_tokens() {
+            self.add_tokens(now);
+        }
+        while let Some(output) = self.hub.poll() {
+            let Some(client) = self.clients.get_mut(&output.connection.0) else {
+                continue;
+            };
+            match client.answer(&output.line, output.body) {
+                Told::Sent => {}
+                Told::Listens => self.listening.push(output.connection.0),
+                Told::Over => {
+                    self.clients.remove(&output.connection.0);
+                    self.hub.close(now, output.connection);
+                }
+            }
+        }
+    }
+
+    /// Reports to the hub which guests have become unreachable or reachable again.
+    fn look_for_lost(&mut self, now: Now) {
+        let Some(agent) = self.agent.upgrade() else {
+            return;
+        };
+        let sessions = agent.sessions();
+        for (number, client) in &mut self.clients {
+            if let Some(session) = sessions
+                .iter()
+                .find(|session| session.deputy(client.pid).is_some())
+            {
+                client.session = Arc::downgrade(session);
+            }
+            let is_lost = client.session.upgrade().is_some_and(|session| is_down(&session));
+            if is_lost != std::mem::replace(&mut client.is_lost, is_lost) {
+                let connection = Connection(*number);
+                match is_lost {
+                    true => {
+                        self.circuits.recall_of(*number);
+                        self.hub.cut_off(now, connection);
+                    }
+                    false => self.hub.reached(now, connection),
+                }
+                let what = if is_lost {
+                    "cannot be reached"
+                } else {
+                    "can be reached again"
+                };
+                self.hub.record(now, Kind::Link, client.pid, what.to_owned());
+            }
+        }
+    }
+}
+
+fn is_down(session: &Session) -> bool {
+    let transport = session.link().transport;
+    transport.is_some_and(|transport| transport.down.is_some())
+}

@@ -1,0 +1,110 @@
+//! Decides when, and for which program, file replies are prefetched to a node.
+
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+
+use afield_export::files::prefetch::{Answers, Program};
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::piggyback::Answer;
+use afield_link::stream::LinkError;
+use afield_link::wire::Spawn;
+
+use crate::session::requests::asker_of;
+use crate::session::{Session, SessionError};
+
+/// Maximum number of files (scripts and interpreters) opened for one `execve`.
+const OPENED_MAX: usize = 16;
+
+/// Tracks which program a guest runs, as far as home can observe.
+#[derive(Debug, Clone, Default)]
+pub struct Executed {
+    /// The running program, if known.
+    now: Option<Program>,
+    /// The first file opened for execution since the last completed `execve`.
+    opened: Option<Program>,
+    count: usize,
+}
+
+impl Executed {
+    /// Records a file opened for execution. The first is the program; later ones are its interpreters.
+    fn open(&mut self, program: &Program) {
+        self.count += 1;
+        if self.count > OPENED_MAX {
+            // The earlier `execve` failed or never happened.
+            (self.opened, self.count) = (None, 1);
+        }
+        self.opened.get_or_insert_with(|| Program::clone(program));
+    }
+
+    /// Records a completed `execve`. The program is unknown if the node had all its files cached.
+    pub fn executed(&mut self) {
+        (self.now, self.count) = (self.opened.take(), 0);
+    }
+
+    /// Returns the program to which file requests are attributed.
+    fn current(&self) -> Option<&Program> {
+        self.opened.as_ref().or(self.now.as_ref())
+    }
+}
+
+impl Session {
+    /// Sends replies to the requests that a program is predicted to make next. Called before its current
+    /// request is answered.
+    pub(crate) fn go_ahead(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
+        let deputy = self.deputy(asker_of(request));
+        let program = self.files.executed(request, reply);
+        let asking = deputy.and_then(|deputy| {
+            let mut status = lock(&deputy.status);
+            if let Some(program) = &program {
+                status.program.open(program);
+            }
+            status.program.current().cloned()
+        });
+        self.files.note_asked(asking.as_ref(), request, reply);
+        if let Some(program) = program {
+            return self.answer_early(&program);
+        }
+        let send = |answers: Answers| self.send_early(&answers);
+        self.files.siblings_early(request, send)?;
+        self.files.beside_early(asking.as_ref(), request, reply, send)?;
+        Ok(self.files.list_early(asking.as_ref(), request, reply, send)?)
+    }
+
+    /// Prefetches the files needed to start a job's program. The result attributes all the job's initial
+    /// requests to that program.
+    pub(crate) fn begin_ahead(&self, spawn: &Spawn) -> Result<Executed, SessionError> {
+        let mut executed = Executed::default();
+        let send = |answers: Answers| self.send_early(&answers);
+        self.files.name_early((spawn.pid, &spawn.directory), send)?;
+        let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
+        let path = directory.join(std::ffi::OsStr::from_bytes(&spawn.program));
+        if let Ok(path) = std::fs::canonicalize(path) {
+            let program = path.into_os_string().into_vec().into();
+            executed.open(&program);
+            self.answer_early(&program)?;
+        }
+        Ok(executed)
+    }
+
+    /// Prefetches the ACLs of a file's siblings when its ACL is requested, since a directory listing requests
+    /// them all.
+    pub(crate) fn go_through(&self, node: u64) -> Result<(), SessionError> {
+        let send = |answers: Answers| self.send_early(&answers);
+        Ok(self.files.lists_early(node, send)?)
+    }
+
+    fn answer_early(&self, program: &Program) -> Result<(), SessionError> {
+        let send = |answers: Answers| self.send_early(&answers);
+        Ok(self.files.answer_early(program, send)?)
+    }
+
+    fn send_early(&self, answers: &Answers) -> Result<(), LinkError> {
+        let answer = Answer {
+            about: None,
+            trailer: &mut |payload: &mut Vec<u8>| self.files.behind_early(answers, payload),
+        };
+        self.writer
+            .write_frame_then(Kind::Early, 0, &[&answers.payload], answer)
+    }
+}

@@ -1,0 +1,338 @@
+//! File requests that wait for locks.
+//!
+//! POSIX record locks belong to processes, so deputies acquire them, using a descriptor that the agent sends.
+//! The file service itself holds locks on open file descriptions, but each blocking request needs a thread.
+
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use afield_abi::fuse::ReplyHeader;
+use afield_export::files::{LockKind, LockWait, Outcome, Validity, get_lock_reply, status_reply};
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::process;
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::piggyback::Answer;
+use afield_proto::messages::{LockRecord, LockRequest, ToDeputy};
+use zerocopy::FromBytes;
+
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Outstanding, Session, SessionError};
+
+/// The state of a file request that is waiting for a lock operation.
+#[derive(Debug)]
+pub enum Waiting {
+    /// The file service is still processing the request. The flag is set if it was cancelled meanwhile.
+    Beginning(bool),
+    /// A deputy is acquiring or testing a record lock.
+    Record {
+        deputy: Arc<DeputyEntry>,
+        unique: u64,
+        test: bool,
+    },
+    /// A deputy is releasing a record lock. The node expects no reply.
+    Unlock(Arc<DeputyEntry>),
+    /// A deputy is releasing all its locks on a file, after which the prepared reply is sent.
+    Flush {
+        deputy: Arc<DeputyEntry>,
+        reply: Vec<u8>,
+    },
+    /// An agent thread is waiting for the lock.
+    Thread(Arc<WaitingThread>),
+}
+
+impl Waiting {
+    /// Returns the deputy that the request is waiting for, if any.
+    pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
+        match self {
+            Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock(deputy) => Some(deputy),
+            Self::Beginning(_) | Self::Thread(_) => None,
+        }
+    }
+
+    /// Interrupts the request if an agent thread is waiting for the lock.
+    pub fn interrupt(&self) {
+        if let Self::Thread(thread) = self {
+            thread.flag.interrupt(0);
+            thread.interrupt();
+        }
+    }
+}
+
+/// A thread that waits for a lock on an open file description.
+#[derive(Debug, Default)]
+pub struct WaitingThread {
+    flag: Flag,
+    /// The thread's id while it is waiting.
+    tid: Mutex<Option<i32>>,
+}
+
+impl WaitingThread {
+    /// Interrupts the lock wait. A signal that arrives between the flag check and the blocking call is lost,
+    /// so it is resent until the wait ends.
+    fn interrupt(self: &Arc<Self>) {
+        let thread = Arc::clone(self);
+        let insist = move || {
+            loop {
+                match &*lock(&thread.tid) {
+                    // Holding the mutex ensures that the thread still exists.
+                    Some(tid) => thread.flag.interrupt(*tid),
+                    None => break,
+                }
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        };
+        let _ = std::thread::Builder::new().stack_size(64 << 10).spawn(insist);
+    }
+}
+
+/// Stack size of a thread that waits for a file lock.
+const STACK_BYTES: usize = 64 << 10;
+
+impl Session {
+    /// Sends the reply to a file request, or starts the work that must precede the reply.
+    pub(crate) fn finish_file(
+        self: &Arc<Self>,
+        id: u64,
+        asker: u32,
+        outcome: Outcome,
+        validity: Option<Validity>,
+        reply: &mut Vec<u8>,
+    ) -> Result<(), SessionError> {
+        match outcome {
+            Outcome::NoReply => {
+                self.pending.remove(id);
+                Ok(())
+            }
+            Outcome::Reply => self.reply_then(id, asker, reply, validity),
+            Outcome::RecordLock {
+                unique,
+                pid,
+                node,
+                descriptor,
+                kind,
+                lock: record,
+                owner: _,
+            } => {
+                let Some(deputy) = self.deputy(pid) else {
+                    self.pending.remove(id);
+                    return match kind {
+                        LockKind::Unlock => Ok(()),
+                        _ => self.answer_file(id, unique, libc::ENOLCK),
+                    };
+                };
+                let record = LockRecord::from_kernel(&record);
+                self.begin_record_lock(id, &deputy, unique, node, descriptor, kind, record)
+            }
+            Outcome::Flush { pid, node, owner: _ } => {
+                let Some(deputy) = self.deputy(pid) else {
+                    return self.reply_then(id, asker, reply, validity);
+                };
+                let held = {
+                    let mut status = lock(&deputy.status);
+                    let before = status.lock_files.len();
+                    status.lock_files.retain(|&(of, _)| of != node);
+                    before != status.lock_files.len()
+                };
+                if !held {
+                    return self.reply_then(id, asker, reply, validity);
+                }
+                self.pending.remove(id);
+                let waiting = Waiting::Flush {
+                    deputy: Arc::clone(&deputy),
+                    // The file state appended to the reply may be stale by the time the deputy answers.
+                    reply: without_aftermath(std::mem::take(reply)),
+                };
+                self.pending.insert(id, Outstanding::File(waiting))?;
+                self.tell(&deputy, id, &ToDeputy::Unlock { node }, None)
+            }
+            Outcome::Directory {
+                pid,
+                descriptor,
+                occupied,
+            } => {
+                if let Some(deputy) = self.deputy(pid) {
+                    let started = {
+                        let mut status = lock(&deputy.status);
+                        status.directory = vec![occupied];
+                        status.started
+                    };
+                    // A deputy that is still starting is already in this directory.
+                    if started {
+                        self.tell(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
+                    }
+                }
+                self.reply_file(id, reply)
+            }
+            Outcome::Begins { pid, occupied } => {
+                if let Some(deputy) = self.deputy(pid) {
+                    lock(&deputy.status).directory = vec![occupied];
+                }
+                self.pending.remove(id);
+                Ok(())
+            }
+            Outcome::Wait(wait) => self.begin_wait(id, wait),
+        }
+    }
+
+    /// Sends a file reply, with a trailer that reports changes made while it was prepared.
+    fn reply_then(
+        &self,
+        id: u64,
+        asker: u32,
+        reply: &[u8],
+        validity: Option<Validity>,
+    ) -> Result<(), SessionError> {
+        self.pending.remove(id);
+        let answer = Answer {
+            about: validity.and_then(|validity| validity.about()),
+            trailer: &mut |payload: &mut Vec<u8>| self.files.trailer(validity, payload),
+        };
+        Ok(self
+            .writer
+            .write_data_then(asker, Kind::FileReply, id, &[reply], answer)?)
+    }
+
+    fn reply_file(&self, id: u64, reply: &[u8]) -> Result<(), SessionError> {
+        self.pending.remove(id);
+        Ok(self.writer.write_frame(Kind::FileReply, id, &[reply])?)
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "the fields of the outcome")]
+    fn begin_record_lock(
+        &self,
+        id: u64,
+        deputy: &Arc<DeputyEntry>,
+        unique: u64,
+        node: u64,
+        descriptor: OwnedFd,
+        kind: LockKind,
+        record: LockRecord,
+    ) -> Result<(), SessionError> {
+        let access = match rustix::fs::fcntl_getfl(&descriptor) {
+            Ok(flags) => flags.bits() & libc::O_ACCMODE as u32,
+            Err(errno) => {
+                self.pending.remove(id);
+                return self.answer_file(id, unique, errno.raw_os_error());
+            }
+        };
+        let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
+        // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
+        // on its descriptor nor by its own cancellation.
+        let mut status = lock(&deputy.status);
+        let waiting = match unlock {
+            true => Waiting::Unlock(Arc::clone(deputy)),
+            false => Waiting::Record {
+                deputy: Arc::clone(deputy),
+                unique,
+                test,
+            },
+        };
+        if unlock {
+            self.unlocks.expect(id, deputy.pid);
+        }
+        if self.replace_beginning(id, waiting)? {
+            self.unlocks.done(id);
+            return self.answer_file(id, unique, libc::EINTR);
+        }
+        let is_new = status.lock_files.insert((node, access));
+        let request = LockRequest {
+            node,
+            access,
+            descriptor: is_new,
+            test,
+            wait: kind == LockKind::SetWait,
+            record,
+        };
+        let message = ToDeputy::Lock(request);
+        self.tell(deputy, id, &message, is_new.then_some(descriptor))
+    }
+
+    /// Replaces a request's `Beginning` state with `waiting`. If the request was cancelled meanwhile, removes
+    /// it and returns `true`.
+    fn replace_beginning(&self, id: u64, waiting: Waiting) -> Result<bool, SessionError> {
+        if let Some(Outstanding::File(Waiting::Beginning(true))) = self.pending.remove(id) {
+            return Ok(true);
+        }
+        self.pending.insert(id, Outstanding::File(waiting))?;
+        Ok(false)
+    }
+
+    fn begin_wait(self: &Arc<Self>, id: u64, wait: LockWait) -> Result<(), SessionError> {
+        let thread = Arc::new(WaitingThread::default());
+        let unique = wait.unique();
+        if self.replace_beginning(id, Waiting::Thread(Arc::clone(&thread)))? {
+            return self.answer_file(id, unique, libc::EINTR);
+        }
+        let session = Arc::clone(self);
+        let work = move || {
+            *lock(&thread.tid) = Some(process::thread_id());
+            let mut reply = Vec::new();
+            if thread.flag.is_set() {
+                reply.extend_from_slice(&status_reply(unique, libc::EINTR));
+            } else {
+                wait.run(&mut reply);
+            }
+            *lock(&thread.tid) = None;
+            // The link's reader threads detect a closed link.
+            let _ = session.reply_file(id, &reply);
+        };
+        if std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn(work)
+            .is_err()
+        {
+            self.pending.remove(id);
+            return self.answer_file(id, unique, libc::ENOLCK);
+        }
+        Ok(())
+    }
+
+    /// Handles a deputy's reply to a record lock request.
+    pub(crate) fn finish_lock(&self, id: u64, result: Result<LockRecord, i32>) -> Result<(), SessionError> {
+        let (unique, test) = match self.pending.remove(id) {
+            Some(Outstanding::File(Waiting::Record { unique, test, .. })) => (unique, test),
+            Some(Outstanding::File(Waiting::Unlock(_))) => {
+                self.unlocks.done(id);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        match result {
+            Ok(found) if test => {
+                let reply = get_lock_reply(unique, &found.to_kernel());
+                Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)
+            }
+            Ok(_) => self.answer_file(id, unique, 0),
+            Err(errno) => self.answer_file(id, unique, errno),
+        }
+    }
+
+    /// Sends the deferred flush reply once the deputy has released its locks on the file.
+    pub(crate) fn finish_unlock(&self, id: u64) -> Result<(), SessionError> {
+        match self.pending.remove(id) {
+            Some(Outstanding::File(Waiting::Flush { reply, .. })) => self.reply_file(id, &reply),
+            _ => Ok(()),
+        }
+    }
+
+    /// Completes a pending lock request whose deputy has exited.
+    pub(crate) fn finish_waiting(&self, id: u64, waiting: Waiting, errno: i32) -> Result<(), SessionError> {
+        match waiting {
+            Waiting::Record { unique, .. } => self.answer_file(id, unique, errno),
+            Waiting::Flush { reply, .. } => self.reply_file(id, &reply),
+            Waiting::Unlock(_) => {
+                self.unlocks.done(id);
+                Ok(())
+            }
+            Waiting::Beginning(_) | Waiting::Thread(_) => Ok(()),
+        }
+    }
+}
+
+fn without_aftermath(mut reply: Vec<u8>) -> Vec<u8> {
+    let length = ReplyHeader::read_from_prefix(&reply).map_or(0, |(header, _)| header.length);
+    reply.truncate(length as usize);
+    reply
+}

@@ -1,0 +1,87 @@
+//! Record locks that guests have released without waiting for home.
+//!
+//! The deputy that holds the lock releases it shortly afterwards. Later requests from the node wait for that,
+//! since the guest may have notified another process that the lock is free. Requests for the same deputy need
+//! not wait, because a deputy handles them in order.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use afield_home_sys::thread::lock;
+
+/// Maximum time to wait for pending unlocks. A stopped deputy releases its lock only when it continues.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// Unlock requests that deputies have not handled yet.
+#[derive(Debug, Default)]
+pub(crate) struct Unlocks {
+    /// Maps each unlock request's frame id to the deputy's pid.
+    pending: Mutex<HashMap<u64, u32>>,
+    count: AtomicUsize,
+    changed: Condvar,
+}
+
+impl Unlocks {
+    /// Records that a deputy is about to be asked to release a lock.
+    pub fn expect(&self, id: u64, deputy: u32) {
+        let mut pending = lock(&self.pending);
+        pending.insert(id, deputy);
+        self.count.store(pending.len(), Ordering::Release);
+    }
+
+    /// Records that the deputy has released the lock or exited.
+    pub fn done(&self, id: u64) {
+        let mut pending = lock(&self.pending);
+        pending.remove(&id);
+        self.count.store(pending.len(), Ordering::Release);
+        drop(pending);
+        self.changed.notify_all();
+    }
+
+    /// Waits for the pending unlocks of all deputies except `asked`, which is the deputy that alone handles
+    /// the next request, if any.
+    pub fn settle(&self, asked: impl FnOnce() -> Option<u32>) {
+        if self.count.load(Ordering::Acquire) == 0 {
+            return;
+        }
+        let asked = asked();
+        let is_others =
+            |pending: &mut HashMap<u64, u32>| pending.values().any(|deputy| Some(*deputy) != asked);
+        let pending = lock(&self.pending);
+        let (mut pending, waited) = self
+            .changed
+            .wait_timeout_while(pending, WAIT_MAX, is_others)
+            .unwrap_or_else(PoisonError::into_inner);
+        if waited.timed_out() {
+            pending.clear();
+            self.count.store(0, Ordering::Release);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn only_the_same_deputy_need_not_wait() {
+        let unlocks = Arc::new(Unlocks::default());
+        unlocks.settle(|| unreachable!("nothing is pending"));
+        unlocks.expect(7, 1);
+        unlocks.settle(|| Some(1));
+        assert_eq!(lock(&unlocks.pending).len(), 1);
+        let deputies = Arc::clone(&unlocks);
+        let thread = std::thread::spawn(move || deputies.done(7));
+        unlocks.settle(|| Some(2));
+        assert!(lock(&unlocks.pending).is_empty());
+        thread.join().unwrap();
+        // A stopped deputy does not block other requests forever.
+        unlocks.expect(8, 1);
+        unlocks.settle(|| None);
+        assert!(lock(&unlocks.pending).is_empty());
+    }
+}

@@ -1,0 +1,85 @@
+//! Protects the executables of running guests from writes at home.
+//!
+//! Natively the kernel rejects such writes with `ETXTBSY`, since they would crash the process. Home's kernel
+//! is unaware of programs running on a node, so a placeholder process at home executes the same file and is
+//! stopped before its first instruction. There is one per file, for as long as any guest runs it. The node
+//! reports only programs that run for more than a moment ([`PROGRAM`](afield_link::control::PROGRAM)), so
+//! short ones cost nothing.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex, Weak};
+
+use afield_home_sys::process;
+use afield_home_sys::thread::lock;
+
+/// The placeholder processes that write-protect guests' executables, by device and inode.
+#[derive(Debug, Default)]
+pub struct Programs(Mutex<HashMap<(u64, u64), Weak<Executed>>>);
+
+/// A stopped process that has executed a file, so that writes to the file fail with `ETXTBSY`.
+#[derive(Debug)]
+pub struct Executed {
+    pid: u32,
+}
+
+impl Programs {
+    /// Write-protects an executable until all clones of the result are dropped. Returns `None` if that is not
+    /// possible.
+    pub fn keep(&self, program: &OwnedFd) -> Option<Arc<Executed>> {
+        let status = rustix::fs::fstat(program).ok()?;
+        let mut all = lock(&self.0);
+        if let Some(executed) = all.get(&(status.st_dev, status.st_ino)).and_then(Weak::upgrade) {
+            return Some(executed);
+        }
+        let pid = process::execute_stopped(program.as_fd().as_raw_fd())?;
+        let executed = Arc::new(Executed { pid });
+        all.retain(|_, other| other.strong_count() > 0);
+        all.insert((status.st_dev, status.st_ino), Arc::downgrade(&executed));
+        Some(executed)
+    }
+}
+
+impl Drop for Executed {
+    fn drop(&mut self) {
+        // The file is writable again when this returns.
+        process::end(self.pid);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_executed_cannot_be_written() {
+        let path = std::env::temp_dir().join(format!("afield-executed-{}", std::process::id()));
+        // Copy in a subprocess. Otherwise another test's child could inherit the writable descriptor and hold
+        // it until `execve`.
+        let copied = std::process::Command::new("cp")
+            .arg("/bin/true")
+            .arg(&path)
+            .status();
+        assert!(copied.unwrap().success());
+        let program = OwnedFd::from(File::open(&path).unwrap());
+        let programs = Programs::default();
+        let write = || {
+            File::options()
+                .write(true)
+                .open(&path)
+                .map(drop)
+                .map_err(|error| error.kind())
+        };
+        let (one, other) = (programs.keep(&program), programs.keep(&program));
+        assert!(one.is_some(), "nothing can be traced here");
+        assert_eq!(write(), Err(ErrorKind::ExecutableFileBusy));
+        drop(one);
+        assert_eq!(write(), Err(ErrorKind::ExecutableFileBusy));
+        drop(other);
+        assert_eq!(write(), Ok(()));
+        std::fs::remove_file(&path).unwrap();
+    }
+}

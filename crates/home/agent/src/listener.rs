@@ -1,0 +1,371 @@
+//! Serves the agent's clients. Each connection has a thread until its request is answered or handed off.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use afield_dial::login::waiters::Client;
+use afield_dial::nodes::NodeError;
+use afield_home_sys::thread::lock;
+use afield_link::wire;
+use afield_proto::channel::{self, ChannelError, Incoming};
+use afield_proto::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
+use afield_proto::place::Place;
+use afield_proto::reports::{NodeStatus, Status};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::sockopt;
+
+use crate::migration::{Destination, Patience, Watcher, Why};
+use crate::placement::local_start::program_of;
+use crate::placement::return_supervisor::Guardian;
+use crate::placement::returning::Sent;
+use crate::session::Session;
+use crate::stats::explain::Job;
+use crate::{Agent, Event, now_ms};
+
+/// Read timeout for a client's next message.
+const CLIENT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of clients served concurrently. Others wait to be accepted.
+const CLIENTS_MAX: usize = 256;
+
+/// Maximum time that a stop request waits for exiting processes.
+const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum time that a stop request waits for an exited program's locks, services and messages to be
+/// released.
+const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// Maximum number of calls per measurement, so that the results fit in one frame.
+const MEASURED_MAX: u32 = 30_000;
+
+/// Maximum time to wait for nodes to answer a status query.
+const NODES_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Stack size of a client's thread.
+pub(crate) const STACK_BYTES: usize = 256 << 10;
+
+/// Returns whether a client has closed its connection.
+pub(crate) fn has_gone(socket: &UnixStream) -> bool {
+    let mut polls = [PollFd::new(socket, PollFlags::RDHUP)];
+    let now = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    matches!(poll(&mut polls, Some(&now)), Ok(count) if count > 0)
+}
+
+impl Agent {
+    /// Accepts clients until the process exits.
+    pub(crate) fn accept(self: &Arc<Self>, listener: &std::os::unix::net::UnixListener) {
+        loop {
+            let Ok((socket, _)) = listener.accept() else {
+                std::thread::sleep(Duration::from_millis(10));
+                continue;
+            };
+            while lock(&self.state).clients >= CLIENTS_MAX {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            lock(&self.state).clients += 1;
+            let agent = Arc::clone(self);
+            let work = move || {
+                if let Err(error) = agent.serve_client(socket) {
+                    tracing::debug!(%error, "a client was not served");
+                }
+                lock(&agent.state).clients -= 1;
+            };
+            let started = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(work);
+            if started.is_err() {
+                lock(&self.state).clients -= 1;
+            }
+        }
+    }
+
+    fn serve_client(self: &Arc<Self>, socket: UnixStream) -> Result<(), ChannelError> {
+        let peer = sockopt::socket_peercred(&socket)?;
+        if peer.uid != rustix::process::geteuid() {
+            return Ok(());
+        }
+        socket.set_read_timeout(Some(CLIENT_TIME_MAX))?;
+        let pid = peer.pid.as_raw_nonzero().get() as u32;
+        let mut incoming = Incoming::default();
+        let greeting: Greeting = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+        channel::send_control(socket.as_fd(), 0, &Greeting::ours(), None)?;
+        if !greeting.fits() {
+            // `Stop` must work across versions.
+            let frame = incoming.wait_frame(socket.as_fd())?;
+            if let Ok(Request::Stop { force }) = wire::decode(&frame.payload) {
+                self.answer_stop(socket, force)?;
+            }
+            return Ok(());
+        }
+        let request: Request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+        match request {
+            Request::Run(request) => {
+                let directory = match request.directory {
+                    true => Some(incoming.take_descriptor()?),
+                    false => None,
+                };
+                let guardian = match &request.parent {
+                    Some(parent) => {
+                        incoming.wait_frame(socket.as_fd())?;
+                        Some(Guardian::of_parent(*parent, incoming.take_descriptor()?))
+                    }
+                    None => None,
+                };
+                socket.set_read_timeout(None)?;
+                self.start_job(pid, (*request, directory, guardian), socket.into(), incoming);
+                Ok(())
+            }
+            Request::Ps => {
+                let mut processes: Vec<_> = self
+                    .sessions()
+                    .iter()
+                    .flat_map(|session| session.processes())
+                    .collect();
+                processes.sort_unstable_by_key(|process| process.pid);
+                channel::send_control(socket.as_fd(), 0, &Answer::Processes(processes), None)
+            }
+            Request::Explain { pid } => {
+                let pid = self.meant(pid);
+                // A process may have run on several nodes. Use its current or most recent one.
+                let of_session = || {
+                    let sessions = self.sessions();
+                    let known = sessions.iter().filter_map(|session| session.explain(pid));
+                    known.max_by_key(|explained| (!explained.ended, explained.moves.0))
+                };
+                let explained = self.returned.explain(pid).or_else(of_session);
+                let answer = Answer::Explained(explained.map(Box::new));
+                channel::send_control(socket.as_fd(), 0, &answer, None)
+            }
+            Request::Links => {
+                let links = self.sessions().iter().map(|session| session.link()).collect();
+                channel::send_control(socket.as_fd(), 0, &Answer::Links(links), None)
+            }
+            Request::Status => channel::send_control(socket.as_fd(), 0, &Answer::Status(self.status()), None),
+            Request::Measure {
+                place,
+                place_name,
+                calls,
+            } => {
+                let measured = self
+                    .session(&place, 0, &place_name, &[], None)
+                    .map_err(|error| error.to_string())
+                    .and_then(|session| {
+                        let measured = session.measure(calls.min(MEASURED_MAX));
+                        measured.map_err(|error| error.to_string())
+                    });
+                channel::send_control(socket.as_fd(), 0, &Answer::Measured(measured), None)
+            }
+            Request::Spread { nodes, environment } => {
+                self.spread(pid, socket, &nodes, &environment);
+                Ok(())
+            }
+            Request::Nodes {
+                nodes,
+                environment,
+                time_max,
+            } => {
+                let states = self.ask_nodes(nodes, environment, time_max.min(NODES_TIME_MAX));
+                channel::send_control(socket.as_fd(), 0, &Answer::Nodes(states), None)
+            }
+            Request::Queue(wish) => self.queue(pid, *wish, &socket),
+            Request::ChangeQueue { pid, change } => {
+                let answer = Answer::Queue(self.change_queue(pid, change));
+                channel::send_control(socket.as_fd(), 0, &answer, None)
+            }
+            Request::Move {
+                pid,
+                force,
+                place,
+                place_name,
+                environment,
+            } => {
+                let mut watcher = |progress| {
+                    if has_gone(&socket) {
+                        return Err("the request was cancelled".to_owned());
+                    }
+                    let told = channel::send_control(socket.as_fd(), 0, &Answer::Moving(progress), None);
+                    told.map_err(|error| error.to_string())
+                };
+                let how = (Patience::for_one(), &mut watcher as &mut Watcher<'_>);
+                let pid = self.meant(pid);
+                let moved = match &place {
+                    Some(place) => self
+                        .await_allocation(pid, (place, &place_name), &environment, &socket)
+                        .and_then(|()| {
+                            self.migrate(
+                                pid,
+                                Destination::Node(place, &place_name, &environment),
+                                force,
+                                how,
+                            )
+                        }),
+                    None => self.migrate(pid, Destination::Home(Why::Asked, None), force, how),
+                };
+                channel::send_control(socket.as_fd(), 0, &Answer::Moved(moved), None)
+            }
+            Request::Stop { force } => self.answer_stop(socket, force),
+        }
+    }
+
+    /// Waits until a command-launched node is up, or the client that wants to migrate `pid` there
+    /// disconnects.
+    fn await_allocation(
+        self: &Arc<Self>,
+        pid: u32,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+        socket: &UnixStream,
+    ) -> Result<(), String> {
+        // Do not wait if the pid is invalid, so that the migration reports it immediately.
+        if matches!(place, Place::Shell(_)) && afield_home_sys::proc::stat_field(pid, 3).is_some() {
+            let session = self.session(place, 0, name, environment, Client::of_move(socket.as_fd()));
+            session.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn answer_stop(&self, socket: UnixStream, force: bool) -> Result<(), ChannelError> {
+        let busy = self.await_leaving();
+        if busy > 0 && !force {
+            return channel::send_control(socket.as_fd(), 0, &Answer::Busy(busy), None);
+        }
+        let held = self.await_holdings();
+        if held > 0 && !force {
+            return channel::send_control(socket.as_fd(), 0, &Answer::Holds(held as u32), None);
+        }
+        channel::send_control(socket.as_fd(), 0, &Answer::Ending, None)?;
+        // Keep the connection open, so that the client sees EOF when the agent exits.
+        lock(&self.state).farewells.push(socket);
+        let _ = self.events.send(Event::Stop);
+        Ok(())
+    }
+
+    /// Returns the number of locks, services and messages held, after a short wait for those of programs that
+    /// have just exited.
+    fn await_holdings(&self) -> usize {
+        let deadline = Instant::now() + HOLDINGS_TIME_MAX;
+        loop {
+            let held = self.holdings.count.load(Ordering::Relaxed);
+            if held == 0 || Instant::now() >= deadline {
+                return held;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    /// Waits for exiting processes and returns the number of processes that remain.
+    fn await_leaving(&self) -> u32 {
+        let deadline = Instant::now() + LEAVING_TIME_MAX;
+        loop {
+            let sessions = self.sessions();
+            let (mut all, mut staying) = (0, 0);
+            for deputy in sessions.iter().flat_map(|session| session.all_deputies()) {
+                all += 1;
+                staying += u32::from(!deputy.is_leaving());
+            }
+            if staying > 0 || all == 0 {
+                return staying;
+            }
+            if Instant::now() >= deadline {
+                return all;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn status(&self) -> Status {
+        Status {
+            pid: std::process::id(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            started_ms: self.started_ms,
+            processes: self.process_count(),
+            nodes: self
+                .sessions()
+                .iter()
+                .map(|session| NodeStatus {
+                    name: session.name.clone(),
+                    own_name: session.welcome.name.clone(),
+                    cpus: session.welcome.cpus,
+                    without_contact: session.without_contact(),
+                })
+                .collect(),
+        }
+    }
+
+    fn start_job(
+        self: &Arc<Self>,
+        pid: u32,
+        (mut request, directory, guardian): (RunRequest, Option<OwnedFd>, Option<Guardian>),
+        channel: OwnedFd,
+        incoming: Incoming,
+    ) {
+        let refuse = |why: String| {
+            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::Refused(why), None);
+        };
+        // A nested `afield run`: the caller is already a guest.
+        let of_guest = |session: &Arc<Session>| {
+            let deputy = session.deputy(pid);
+            deputy.is_some_and(|deputy| lock(&deputy.status).started)
+        };
+        if let Some(session) = self.sessions().into_iter().find(of_guest) {
+            if request.is_named && request.place_name != session.name {
+                return refuse(format!(
+                    "this program already runs on {} and cannot start jobs on {} from there: run it from home, or without `--on`",
+                    session.name, request.place_name
+                ));
+            }
+            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::Here, None);
+            return;
+        }
+        if let Some(lost) = self.begins_here(pid, &request) {
+            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::BeginHere { lost }, None);
+            return;
+        }
+        lock(&self.state).starting += 1;
+        // The reservation counts toward the node's load until the job appears among the session's processes.
+        let _chosen = self.instances.choose(&mut request, &self.slots);
+        let RunRequest {
+            place, world, spawn, ..
+        } = &request;
+        let client = Client::of_job(channel.as_fd());
+        match self.session(place, *world, &request.place_name, &spawn.environment, client) {
+            Err(error @ NodeError::Login { asks: true, .. }) => {
+                let asks = ToDeputy::Asks(error.to_string());
+                let _ = channel::send_control(channel.as_fd(), 0, &asks, None);
+            }
+            Err(error) => refuse(error.to_string()),
+            Ok(session) if self.needs_parent(pid, &request, &session) => {
+                let below = ToDeputy::BeginBelow {
+                    place: request.place,
+                    place_name: request.place_name,
+                };
+                let _ = channel::send_control(channel.as_fd(), 0, &below, None);
+            }
+            Ok(session) => {
+                let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
+                let job = Job::new(pid, supervisor);
+                let sent = (!request.stay).then(|| Sent {
+                    job: Arc::clone(&job),
+                    place: place.clone(),
+                    name: request.place_name.clone(),
+                    program: job.supervisor.is_none().then(|| program_of(spawn)),
+                    environment: spawn.environment.clone(),
+                    returns: 0,
+                    guardian,
+                });
+                crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
+                match session.start_job(job, request, directory, channel, incoming) {
+                    Ok(()) => drop(sent.map(|sent| self.follow(&session, sent))),
+                    Err(error) => session.end(&error),
+                }
+            }
+        }
+        let mut state = lock(&self.state);
+        state.starting -= 1;
+        state.used_ms = now_ms();
+    }
+}

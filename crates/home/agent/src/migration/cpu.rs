@@ -1,0 +1,212 @@
+//! Moves processes that need another CPU than the one they are on.
+//!
+//! A process that hits a missing instruction goes to a machine with features that its program may have
+//! counted on: those of the CPU where it was executed, and home's, for which it may have been compiled. The
+//! instruction is not decoded. Instead the agent remembers the CPUs on which it has failed, so a really invalid
+//! instruction raises its `SIGILL` after a bounded number of moves.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, Weak};
+
+use afield_abi::arch::native::cpu::{Cpu, Features};
+use afield_abi::arch::native::portable;
+use afield_home_sys::thread::{lock, spawn};
+use afield_image::monitor::{self, Fault};
+use afield_image::{Origin, local_cpu};
+use afield_link::control::CpuNeed;
+use afield_link::wire::presentable;
+use afield_proto::place::Place;
+use afield_sched::CpuMatch;
+
+use super::{Destination, Patience, Why};
+use crate::Agent;
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Session, SessionError};
+
+/// The environment entry by which a job asks for `--portable`. Programs that the job spreads inherit it.
+pub const PORTABLE: (&str, &str) = ("AFIELD_PORTABLE", "1");
+
+/// Maximum number of faulting instructions that are remembered.
+const FAULTS_MAX: usize = 1024;
+
+/// Compares a node's CPU with home's.
+pub(crate) fn compare(node: &Cpu) -> CpuMatch {
+    let home = local_cpu();
+    if !(home.features - node.features).is_empty() {
+        CpuMatch::Other
+    } else if (home.features, home.signature) == (node.features, node.signature) {
+        CpuMatch::Same
+    } else {
+        CpuMatch::Superset
+    }
+}
+
+/// Hides the node's extra features from a job that has asked for it.
+pub(crate) fn make_portable(spawn: &mut afield_link::wire::Spawn, node: &Cpu) {
+    let environment = &mut spawn.environment;
+    if environment.contains(&format!("{}={}", PORTABLE.0, PORTABLE.1).into_bytes()) {
+        portable::hide(node.features - local_cpu().features, environment);
+        spawn.devices = Some(Vec::new());
+    }
+}
+
+/// For recent faults by pid and address, the combined features of the CPUs on which they occurred.
+#[derive(Debug, Default)]
+pub(crate) struct Faults(Mutex<VecDeque<((u32, u64), Features)>>);
+
+impl Faults {
+    /// Records a fault on a CPU with `features`, and returns all features that are known not to help.
+    fn record(&self, fault: Fault, mut features: Features) -> Features {
+        let (mut faults, key) = (lock(&self.0), (fault.pid, fault.address));
+        let known = faults.iter().position(|(other, _)| *other == key);
+        if let Some((_, earlier)) = known.and_then(|index| faults.remove(index)) {
+            features = features | earlier;
+        }
+        faults.push_front((key, features));
+        faults.truncate(FAULTS_MAX);
+        features
+    }
+}
+
+impl Session {
+    /// Handles a guest's request for another CPU. The guest is stopped until it has moved or the node is answered.
+    pub(crate) fn needs_cpu(self: &Arc<Self>, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
+        let (Some(agent), Some(guest)) = (self.agent.get().and_then(Weak::upgrade), self.deputy(pid)) else {
+            return Ok(self.node.keep_cpu(pid)?);
+        };
+        // One thread per guest, whatever the node sends.
+        if std::mem::replace(&mut lock(&guest.status).needs_cpu, Some(self.number)) == Some(self.number) {
+            return Ok(());
+        }
+        let session = Arc::clone(self);
+        let work = move || {
+            let handled = match need {
+                CpuNeed::Instruction { address, origin } => {
+                    session.find_instruction(&agent, &guest, address, origin)
+                }
+                CpuNeed::NativeFlag(flag) => session.compile_natively(&agent, &guest, &flag),
+            };
+            lock(&guest.status)
+                .needs_cpu
+                .take_if(|number| *number == session.number);
+            if let Err(error) = handled.and_then(|()| Ok(session.node.keep_cpu(pid)?)) {
+                session.end(&error);
+            }
+        };
+        spawn("cpu", work).or_else(|_| Ok(self.node.keep_cpu(pid)?))
+    }
+
+    fn find_instruction(
+        &self,
+        agent: &Arc<Agent>,
+        guest: &DeputyEntry,
+        address: u64,
+        origin: Features,
+    ) -> Result<(), SessionError> {
+        let pid = guest.pid;
+        let missing = (origin | local_cpu().features)
+            - agent
+                .faults
+                .record(Fault { pid, address }, self.welcome.cpu.features);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        if let Some(supervisor) = &guest.job_record.supervisor {
+            supervisor.tell_missing_instruction(guest.job);
+        }
+        let stays = lock(&guest.status).stays;
+        let moved = match stays {
+            true => Err("it has to stay on its node (--stay, or an earlier move failed)".to_owned()),
+            false => agent.move_to_features(pid, missing),
+        };
+        moved.or_else(|why| self.notice(pid, &sigill_message(pid, missing, &why)))
+    }
+
+    fn compile_natively(
+        &self,
+        agent: &Arc<Agent>,
+        guest: &DeputyEntry,
+        flag: &str,
+    ) -> Result<(), SessionError> {
+        let (pid, cpu) = (guest.pid, &self.welcome.cpu_model);
+        if compare(&self.welcome.cpu) == CpuMatch::Same {
+            return Ok(());
+        }
+        if guest.job_record.supervisor.is_none() {
+            let text = format!(
+                "options such as -march=native refer to its CPU ({cpu}), which differs from this machine's; name the architecture, or use `afield run --spread`"
+            );
+            return self.notice(pid, &text);
+        }
+        // The program has not run yet, so it has not adapted to the node's CPU.
+        let Err(why) = agent.migrate(
+            pid,
+            Destination::Home(Why::Call(&presentable(flag)), None),
+            true,
+            (Patience::for_each(), &mut |_| Ok(())),
+        ) else {
+            return Ok(());
+        };
+        if self.deputy(pid).is_some() {
+            self.notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
+            self.node.kill(pid)?;
+        }
+        Ok(())
+    }
+}
+
+impl Agent {
+    /// Starts catching missing instructions in processes that have come home from a CPU with more features.
+    pub(crate) fn start_monitor(self: &Arc<Self>) -> std::io::Result<()> {
+        let agent = Arc::clone(self);
+        monitor::start(move |fault| {
+            let missing =
+                Origin::of(fault.pid as i32).cpu.features - agent.faults.record(fault, local_cpu().features);
+            let agent = Arc::clone(&agent);
+            let work = move || {
+                let moved = agent.move_to_features(fault.pid, missing);
+                if let Err(why) = &moved {
+                    let text = sigill_message(fault.pid, missing, why);
+                    tracing::warn!("{text}");
+                    agent.tell_job(fault.pid, &text);
+                }
+                monitor::resolve(fault.pid, moved.is_err());
+            };
+            !missing.is_empty() && spawn("cpu", work).is_ok()
+        })
+    }
+
+    /// Moves a process to a machine that has some of the `missing` features: home if possible, else the
+    /// connected node that has the most.
+    fn move_to_features(self: &Arc<Self>, pid: u32, missing: Features) -> Result<(), String> {
+        let count = |cpu: &Cpu| (cpu.features & missing).names().count();
+        let mut result = Err("no connected machine has these features".to_owned());
+        if count(&local_cpu()) > 0 {
+            let why = Why::Call("an instruction that the node's CPU lacks");
+            result = self.bring_home(pid, why, (Patience::for_one(), &mut |_| Ok(())));
+        }
+        let mut nodes: Vec<(Place, Arc<Session>)> = Vec::new();
+        for ((place, _), slot) in &*lock(&self.slots) {
+            // A locked slot is still connecting.
+            let session = slot.try_lock().ok().and_then(|slot| slot.clone());
+            nodes.extend(session.map(|session| (place.clone(), session)));
+        }
+        nodes.retain(|(_, session)| !session.is_over() && count(&session.welcome.cpu) > 0);
+        nodes.sort_by_key(|(_, session)| count(&session.welcome.cpu));
+        while result.is_err()
+            && let Some((place, session)) = nodes.pop()
+        {
+            result = self.move_guest(
+                pid,
+                (&place, &session.name),
+                &[],
+                (Patience::for_one(), &mut |_| Ok(())),
+            );
+        }
+        result.map(drop)
+    }
+}
+
+fn sigill_message(pid: u32, missing: Features, why: &str) -> String {
+    format!("process {pid} gets SIGILL on a CPU that lacks {missing}, and cannot move: {why}")
+}

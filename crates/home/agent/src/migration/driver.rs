@@ -1,0 +1,363 @@
+//! The steps of a move, for any [`Source`] and [`Target`].
+//!
+//! The memory of a single process is pre-copied while it runs. There is one round: a second would miss what calls in
+//! progress write. Then the group is stopped, created at the target, filled and completed. Each step is done for all
+//! members before the next, since each may bring memory that the others use. Until the first member is committed, any
+//! failure lets the group continue at the source.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_abi::arch::native::cpu::Cpu;
+use afield_abi::state::process as rows;
+use afield_home_sys::process;
+use afield_image::{CpuMismatch, Image};
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_proto::reports::{Moved, Progress};
+use tracing::debug;
+
+use super::group::{self, blame};
+use super::in_progress::{Movers, Moving};
+use super::{Patience, Watcher};
+use crate::process::deputies::DeputyEntry;
+
+/// A process as its source describes it.
+pub(super) struct Snapshot {
+    pub(super) guest: MovedGuest,
+    /// The decoded form of `guest.image`.
+    pub(super) image: Image,
+}
+
+/// Receives a piece of memory, and may take the buffer.
+pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
+
+/// The machine that a group leaves. The methods are listed in the order in which they are called.
+pub(super) trait Source {
+    fn name(&self) -> &str;
+    /// The processes among `seeds` that run here, with all that share memory with them; and whether one of their POSIX
+    /// semaphores or shared memory objects has a name.
+    fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
+    /// Starts tracking the pages that a running process writes. Also returns for how long that paused it.
+    fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
+    /// Stops a process. Returns false if it cannot have begun to share memory since the last survey.
+    fn stop(&mut self, pid: u32) -> Result<bool, Failure>;
+    /// Describes a member once the whole group is stopped. The target creates the members in `order`.
+    fn describe(&mut self, pid: u32, order: &[u32]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal>;
+    /// Lets the target use a member's deputy.
+    fn hand_over(&mut self, pid: u32) -> Result<(), String>;
+    /// Reads the pages of a tracked or stopped process that have not been read yet.
+    fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String>;
+    /// Gives a member up. After an error it can still be resumed.
+    fn release(&mut self, pid: u32) -> Result<(), String>;
+    /// Ends tracking, and resumes the members that were not released.
+    fn resume(&mut self);
+}
+
+/// The machine that a group goes to. The methods are listed in the order in which they are called.
+pub(super) trait Target {
+    fn name(&self) -> &str;
+    fn cpu(&self) -> Cpu;
+    fn wants_precopy(&self) -> bool {
+        true
+    }
+    /// Gets ready for the memory of a process that is still running.
+    fn prepare(&mut self, snapshot: Snapshot) -> Result<(), String>;
+    /// Gets ready for the remaining memory of a stopped member.
+    fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure>;
+    /// Stores the pieces of memory that `read` supplies.
+    fn write(
+        &mut self,
+        pid: u32,
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
+    ) -> Result<(), String>;
+    /// Does everything else for a member that can fail.
+    fn complete(&mut self, pid: u32) -> Result<(), Refusal>;
+    /// The last chance to refuse the group.
+    fn confirm(&mut self, _: &mut Watcher<'_>) -> Result<(), String> {
+        Ok(())
+    }
+    /// Does what cannot be undone. After an error the member is lost.
+    fn commit(&mut self, _pid: u32) -> Result<(), String> {
+        Ok(())
+    }
+    /// Starts the members that have arrived.
+    fn run(&mut self, pids: &[u32]);
+    /// Completes and records the account of a member's move.
+    fn record(&mut self, _pid: u32, _: &mut Moved) {}
+    /// Called when the move has failed for good, before the group continues at the source.
+    fn give_up(&mut self, _: &Refusal) {}
+    /// Discards whatever has not been started.
+    fn discard(&mut self);
+}
+
+/// The reason why a migration attempt failed.
+pub(super) enum Failure {
+    /// The guest no longer matches its pre-copy, but can still migrate by stop-and-copy.
+    Changed(String),
+    /// The source cannot release the guest yet, and it keeps running. The pre-copy remains valid.
+    Busy(Refusal),
+    /// The migration is impossible or was cancelled.
+    Refused(Refusal),
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self::Refused(why.into())
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(why: &str) -> Self {
+        Self::Refused(why.into())
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Changed(why) => Self::new(why),
+            Failure::Busy(refusal) | Failure::Refused(refusal) => refusal,
+        }
+    }
+}
+
+/// The cost of a pre-copy.
+#[derive(Debug, Clone, Copy, Default)]
+struct Precopy {
+    bytes: u64,
+    pause: Duration,
+}
+
+/// The members' deputies, each with the bytes of memory that were copied.
+type Members = Vec<(Arc<DeputyEntry>, u64)>;
+
+/// A request to move the process `pid`.
+pub(super) struct Driver<'a, 'b> {
+    pub(super) pid: u32,
+    /// Accept a CPU that lacks features.
+    pub(super) force: bool,
+    pub(super) patience: Patience,
+    pub(super) watcher: &'a mut Watcher<'b>,
+    pub(super) movers: &'a Movers,
+}
+
+impl<'a> Driver<'a, '_> {
+    /// Moves the process, which the caller has reserved in `movers`.
+    pub(super) fn run(
+        &mut self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+    ) -> Result<Moved, Refusal> {
+        let mut reserved = Vec::new();
+        self.drive(source, target, &mut reserved).inspect_err(|refusal| {
+            if !refusal.is_temporary || self.patience.is_over() {
+                target.give_up(refusal);
+            }
+            undo(source, target);
+        })
+    }
+
+    fn drive(
+        &mut self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+        reserved: &mut Vec<Moving<'a>>,
+    ) -> Result<Moved, Refusal> {
+        let found = group::members(source, &[self.pid])?;
+        let mut precopy = match found.len() == 1 && target.wants_precopy() {
+            true => self.precopy(source, target)?,
+            false => None,
+        };
+        let mut pause = precopy.unwrap_or_default().pause;
+        let (members, begun) = loop {
+            (self.watcher)(Progress::Stopping)?;
+            let begun = Instant::now();
+            let stopped = group::stop(source, (self.pid, found.clone()), (self.movers, &mut *reserved));
+            let failure = match stopped.and_then(|order| self.transfer(source, target, &order, precopy)) {
+                Ok(members) => break (members, begun),
+                Err(failure) => failure,
+            };
+            pause += begun.elapsed();
+            match failure {
+                Failure::Busy(refusal) if precopy.is_some() => self.patience.wait(refusal, self.watcher)?,
+                Failure::Changed(why) if precopy.is_some() => {
+                    debug!("the pre-copy of process {} is discarded: {why}", self.pid);
+                    undo(source, target);
+                    reserved.clear();
+                    precopy = None;
+                }
+                failure => return Err(failure.into()),
+            }
+        };
+        self.commit(source, target, &members)?;
+        pause += begun.elapsed();
+        let mut named = None;
+        for (deputy, bytes) in &members {
+            let (from, to) = (source.name().to_owned(), target.name().to_owned());
+            let mut moved = Moved {
+                from,
+                to,
+                pause,
+                bytes: *bytes,
+                processes: members.len(),
+                for_call: None,
+                loss: None,
+            };
+            target.record(deputy.pid, &mut moved);
+            deputy.remember_move(&moved);
+            named = named.or((deputy.pid == self.pid).then_some(moved));
+        }
+        named.ok_or_else(|| "it has ended".into())
+    }
+
+    /// Returns `None` if pre-copy is impossible. If the move is too, a later step gives the reason.
+    fn precopy(
+        &mut self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+    ) -> Result<Option<Precopy>, Refusal> {
+        (self.watcher)(Progress::Precopy(0))?;
+        let prepared = match source.track(self.pid) {
+            Ok((snapshot, pause)) => match self.check(&snapshot, target) {
+                Err(refusal) if !refusal.is_temporary => return Err(refusal),
+                _ => target.prepare(snapshot).map(|()| pause),
+            },
+            Err(refusal) if refusal.is_temporary => return Err(refusal),
+            Err(refusal) => Err(refusal.why),
+        };
+        match prepared {
+            Ok(pause) => {
+                let bytes = self.copy(source, target, self.pid, Progress::Precopy)?;
+                debug!("pre-copied {bytes} bytes of process {}", self.pid);
+                Ok(Some(Precopy { bytes, pause }))
+            }
+            Err(why) => {
+                debug!("process {} is not pre-copied: {why}", self.pid);
+                undo(source, target);
+                Ok(None)
+            }
+        }
+    }
+
+    /// The checks that are the same on every route.
+    fn check(&self, Snapshot { guest, image }: &Snapshot, target: &impl Target) -> Result<(), Refusal> {
+        let root = fs::read_link(format!("/proc/{}/root", guest.spawn.pid));
+        if root.map_err(|error| format!("its root directory: {error}"))? != Path::new("/") {
+            return Err(rows::ROOT_DIRECTORY.refusal("").into());
+        }
+        afield_sharing::check_system_v(guest.spawn.pid, image)?;
+        image
+            .check_cpu(&target.cpu(), self.force)
+            .map_err(|mismatch| Refusal {
+                why: mismatch.to_string(),
+                is_temporary: mismatch == CpuMismatch::SignalFrame,
+            })
+    }
+
+    /// Builds a complete copy of the stopped group at the target.
+    fn transfer(
+        &mut self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+        order: &[u32],
+        precopy: Option<Precopy>,
+    ) -> Result<Members, Failure> {
+        if precopy.is_some() && order.len() > 1 {
+            return Err(Failure::Changed("it has begun to share memory".to_owned()));
+        }
+        let mut snapshots = Vec::with_capacity(order.len());
+        for (index, &pid) in order.iter().enumerate() {
+            let name_it = |refusal: Refusal| blame(self.pid, pid, refusal);
+            let (deputy, mut snapshot) = source.describe(pid, order).map_err(name_it)?;
+            self.check(&snapshot, target).map_err(name_it)?;
+            snapshot.guest.sharers = order[..index].to_vec();
+            snapshots.push((deputy, snapshot));
+        }
+        (self.watcher)(Progress::Making)?;
+        let mut members = Members::new();
+        for (deputy, snapshot) in snapshots {
+            source.hand_over(deputy.pid)?;
+            match target.create(&deputy, snapshot) {
+                Err(failure) if deputy.pid != self.pid => {
+                    return Err(blame(self.pid, deputy.pid, failure).into());
+                }
+                created => created?,
+            }
+            members.push((deputy, precopy.unwrap_or_default().bytes));
+        }
+        let mut total = 0;
+        for (deputy, bytes) in &mut members {
+            let before = total + *bytes;
+            *bytes += self.copy(source, target, deputy.pid, |count| {
+                Progress::Copying(before + count)
+            })?;
+            total += *bytes;
+        }
+        for &pid in order {
+            target
+                .complete(pid)
+                .map_err(|refusal| blame(self.pid, pid, refusal))?;
+        }
+        // The user can still cancel.
+        (self.watcher)(Progress::Copying(total))?;
+        target.confirm(self.watcher)?;
+        Ok(members)
+    }
+
+    fn copy(
+        &mut self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+        pid: u32,
+        progress: impl Fn(u64) -> Progress,
+    ) -> Result<u64, String> {
+        let mut bytes = 0;
+        target.write(pid, |sink| {
+            source.read(pid, &mut |piece| {
+                bytes += piece.len() as u64;
+                sink(piece)?;
+                (self.watcher)(progress(bytes))
+            })
+        })?;
+        Ok(bytes)
+    }
+
+    fn commit(
+        &self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+        members: &Members,
+    ) -> Result<(), Refusal> {
+        let (mut arrived, mut lost) = (Vec::new(), Vec::new());
+        for (index, pid) in members.iter().map(|(deputy, _)| deputy.pid).enumerate() {
+            match target.commit(pid).map(|()| source.release(pid)) {
+                Ok(Ok(())) => arrived.push(pid),
+                Ok(Err(why)) if index == 0 => return Err(blame(self.pid, pid, why)),
+                // The others cannot return, and it must not continue with a separate copy of their memory.
+                Ok(Err(why)) | Err(why) => {
+                    let _ = process::kill(pid, libc::SIGKILL);
+                    lost.push(format!("process {pid} is lost: {why}"));
+                }
+            }
+        }
+        target.run(&arrived);
+        match lost.is_empty() {
+            true => Ok(()),
+            false => Err(lost.join("; ").into()),
+        }
+    }
+}
+
+/// The source takes the deputies back first, so that they do not see the target's copies close their files.
+fn undo(source: &mut impl Source, target: &mut impl Target) {
+    source.resume();
+    target.discard();
+}

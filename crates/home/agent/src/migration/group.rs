@@ -1,0 +1,102 @@
+//! Stops a group of processes that share memory, at home or on a node.
+
+use std::collections::HashMap;
+
+use afield_home_sys::proc;
+use afield_link::migration::Refusal;
+use afield_supervisor::parent;
+
+use super::driver::{Failure, Source};
+use super::in_progress::{Movers, Moving};
+
+/// Most processes that one move tries to stop.
+const MEMBERS_MAX: usize = 4096;
+
+/// The processes that have to move with `seeds`, including these.
+///
+/// If the group has a named object, its descendants belong to it: a worker that is still starting, or the next child
+/// of a fork server, is about to open that name.
+pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32>, Refusal> {
+    let (mut pids, has_names) = source.sharers(seeds)?;
+    if has_names {
+        let mut children: HashMap<u32, Vec<u32>> = HashMap::new();
+        for pid in all_pids() {
+            children
+                .entry(parent(pid).unwrap_or_default())
+                .or_default()
+                .push(pid);
+        }
+        let mut next = 0;
+        while let Some(pid) = pids.get(next).copied() {
+            pids.extend(children.remove(&pid).unwrap_or_default());
+            next += 1;
+        }
+        (pids, _) = source.sharers(&pids)?;
+    }
+    pids.extend(seeds);
+    pids.sort_unstable();
+    pids.dedup();
+    Ok(pids)
+}
+
+/// Stops the group of `pid`, which was `found` a moment ago, and returns its members in the order of
+/// their stops. The other members' reservations are added to `reserved`.
+///
+/// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is stopped. The
+/// group is surveyed again after each generation, so members that fork or exit all the time do not prevent the move.
+pub(super) fn stop<'a>(
+    source: &mut impl Source,
+    (pid, mut found): (u32, Vec<u32>),
+    (movers, reserved): (&'a Movers, &mut Vec<Moving<'a>>),
+) -> Result<Vec<u32>, Failure> {
+    let (mut tried, mut stopped) = (Vec::new(), Vec::new());
+    loop {
+        let is_alone = found == [pid];
+        found.retain(|other| !tried.contains(other));
+        if tried.len() + found.len() > MEMBERS_MAX {
+            return Err(format!("it shares memory with more than {MEMBERS_MAX} processes").into());
+        }
+        let is_eldest = |other: &u32| parent(*other).is_none_or(|parent| !found.contains(&parent));
+        let generation: Vec<u32> = found.iter().copied().filter(is_eldest).collect();
+        if generation.is_empty() {
+            return Ok(stopped);
+        }
+        for other in generation {
+            if other != pid {
+                // Of two moves of one group, the one that has the eldest member proceeds.
+                let reservation = movers.begin_with(other, !tried.is_empty());
+                reserved.push(reservation.map_err(|refusal| blame(pid, other, refusal))?);
+            }
+            tried.push(other);
+            match source.stop(other) {
+                Ok(false) if is_alone => return Ok(tried),
+                Ok(_) => stopped.push(other),
+                Err(failure) if is_alone => return Err(failure),
+                // It has ended.
+                Err(_) if other != pid && !source.sharers(&[other])?.0.contains(&other) => {}
+                Err(failure) => return Err(blame(pid, other, failure).into()),
+            }
+        }
+        found = members(source, &[&tried[..], &[pid]].concat())?;
+    }
+}
+
+/// The reason why `pid` stays, given the reason why the `member` of its group does.
+pub(super) fn blame(pid: u32, member: u32, refusal: impl Into<Refusal>) -> Refusal {
+    let mut refusal = refusal.into();
+    if member != pid {
+        let name = proc::read(&format!("{member}/comm")).unwrap_or_default();
+        let name = afield_link::wire::presentable(name.trim_end());
+        refusal.why = format!(
+            "process {member} ({name}), with which it shares memory: {}",
+            refusal.why
+        );
+    }
+    refusal
+}
+
+/// Every process at home.
+pub(super) fn all_pids() -> impl Iterator<Item = u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}

@@ -1,0 +1,191 @@
+//! The deputy of a guest that leaves its node. At most one session listens to it at a time; its messages for the guest are
+//! queued, and go to whichever machine has the guest in the end.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+use afield_link::migration::Refusal;
+use afield_proto::messages::{FromDeputy, ToDeputy};
+
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+/// Maximum time that a migrating guest stays paused while its peers read its buffered writes.
+const CLEAR_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// A deputy's messages to its guest, buffered during a migration.
+#[derive(Debug, Default)]
+pub struct News(Vec<FromDeputy>);
+
+impl News {
+    /// Buffers a message addressed to the guest. Returns any other message.
+    pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
+        match message {
+            FromDeputy::Signal(_) | FromDeputy::Ready { .. } | FromDeputy::Released => {
+                self.0.push(message);
+                None
+            }
+            other => Some(other),
+        }
+    }
+
+    /// The signals in it.
+    pub(crate) fn signals(self) -> impl Iterator<Item = Vec<u8>> {
+        self.0.into_iter().filter_map(|message| match message {
+            FromDeputy::Signal(info) => Some(info),
+            _ => None,
+        })
+    }
+}
+
+/// A deputy and the session that its guest leaves.
+pub(super) struct Passage<'a> {
+    pub(super) source: &'a Arc<Session>,
+    pub(super) deputy: Arc<DeputyEntry>,
+}
+
+impl Passage<'_> {
+    /// Starts buffering the deputy's messages to its guest.
+    pub(super) fn keep_news(&self) -> Result<(), Refusal> {
+        // The channel's reader holds this lock, so all earlier messages have been forwarded to the source.
+        let _heard = lock(&self.deputy.incoming);
+        let mut status = lock(&self.deputy.status);
+        if status.ending {
+            return Err("it has ended".into());
+        }
+        if !status.started || status.hidden {
+            return Err(Refusal::temporary("it has not started yet"));
+        }
+        if status.news.is_some() {
+            return Err(Refusal::temporary("it is being moved already"));
+        }
+        status.news = Some(News::default());
+        Ok(())
+    }
+
+    /// Waits for the guest's buffered stream writes to drain, since the target's writes go through the deputy
+    /// and must not overtake them.
+    pub(super) fn await_clear_streams(&self) -> Result<(), Refusal> {
+        let until = Instant::now() + CLEAR_TIME_MAX;
+        while !self.source.streams.are_clear(self.deputy.pid) {
+            if Instant::now() >= until {
+                let why = "a connection's peer is not reading the data written to it";
+                return Err(Refusal::temporary(why));
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    /// The target's session listens to the deputy from now on: it answers what the guest's process asks while it is being made. Without one, the mover does.
+    pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> std::io::Result<()> {
+        let _heard = lock(&self.deputy.incoming);
+        self.source.poller.remove(&self.deputy);
+        self.deputy.set_listener(target.map_or(0, |target| target.number));
+        let Some(target) = target else { return Ok(()) };
+        {
+            // Until the commit, files that the new process closes must not release these locks.
+            let mut status = lock(&self.deputy.status);
+            status.left_lock_files = std::mem::take(&mut status.lock_files);
+        }
+        target.deputies.add_arriving(&self.deputy);
+        Ok(target.poller.add(&self.deputy)?)
+    }
+
+    /// From here on the guest is at the target.
+    pub(super) fn commit(&self, target: &Arc<Session>) -> Result<(), String> {
+        let (pid, deputy) = (self.deputy.pid, &self.deputy);
+        let _heard = lock(&deputy.incoming);
+        if self.source.is_over()
+            || !self.source.deputies.contains(deputy)
+            || !target.deputies.remove_arriving(pid)
+        {
+            return Err("it has ended meanwhile".to_owned());
+        }
+        if let Some(why) = target.adopt(deputy) {
+            return Err(target.gone(&why));
+        }
+        for handle in self.source.streams.leaves(pid) {
+            target.streams.inherited(pid, handle);
+        }
+        self.source.let_go(deputy);
+        self.renumber_locks(target);
+        let way = target.files.end_start(pid);
+        let (news, is_stopped) = {
+            let mut status = lock(&deputy.status);
+            status.directory = way;
+            status.has_area = false;
+            // The target has not been told yet.
+            status.nice = 0;
+            (
+                status.news.take().unwrap_or_default(),
+                status.held || status.stopping,
+            )
+        };
+        if is_stopped {
+            // If the link is gone, the session ends and reports that.
+            let _ = target.node.hold(pid);
+        }
+        self.deliver(target, news);
+        let _ = self.source.node.departed(pid);
+        Ok(())
+    }
+
+    /// Removes a deputy that has become its program again from the session.
+    pub(super) fn retire(&self) {
+        // The locks now belong to the program. Closing the leftover files on the node must not release them,
+        // and no deputy would reply.
+        lock(&self.deputy.status).lock_files.clear();
+        // Remove the guest before the process resumes, so that it never exists in two places.
+        let _ = self.source.node.departed(self.deputy.pid);
+        self.source.exiting.parent_is_gone(self.deputy.pid);
+        self.source.streams.leaves(self.deputy.pid);
+        self.source.unregister_this(&self.deputy);
+        self.tell_parent();
+    }
+
+    /// Notifies the parent's deputy that this child is now an ordinary process to wait for.
+    fn tell_parent(&self) {
+        let agent = self.source.agent.get().and_then(Weak::upgrade);
+        let (Some(parent), Some(agent)) = (self.deputy.parent, agent) else {
+            return;
+        };
+        if let Some((parent, session)) = agent.find_guest(parent) {
+            let pid = self.deputy.pid;
+            // An error means that the parent's deputy is exiting.
+            let _ = session.tell(&parent, 0, &ToDeputy::ChildIsHome { pid }, None);
+        }
+    }
+
+    /// Returns the deputy to the source's session, and delivers its queued messages there.
+    pub(super) fn take_back(&self, target: Option<&Arc<Session>>) {
+        let deputy = &self.deputy;
+        let _heard = lock(&deputy.incoming);
+        if deputy.listener() != self.source.number {
+            if let Some(target) = target {
+                target.poller.remove(deputy);
+                target.deputies.remove_arriving(deputy.pid);
+                target.pending.remove_all_of(deputy);
+                let mut status = lock(&deputy.status);
+                status.lock_files = std::mem::take(&mut status.left_lock_files);
+            } else {
+                let _ = self.source.tell(deputy, 0, &ToDeputy::Remain, None);
+            }
+            deputy.set_listener(self.source.number);
+            // If the deputy has exited meanwhile, the event loop notices immediately.
+            let _ = self.source.poller.add(deputy);
+        }
+        let news = lock(&deputy.status).news.take().unwrap_or_default();
+        self.deliver(self.source, news);
+    }
+
+    /// Delivers the deputy's buffered messages, in order, to the session that has the guest.
+    fn deliver(&self, session: &Arc<Session>, news: News) {
+        for message in news.0 {
+            if let Err(error) = session.hear_message(&self.deputy, 0, message, None) {
+                session.end(&error);
+            }
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! File locks of migrating guests.
+//!
+//! Record locks belong to the deputy process, which does not move. Locks on an open file description are held
+//! by the per-session file service. Before the guest leaves, such a file is handed to the deputy together
+//! with its lock (`give_locked` in the file service).
+
+use afield_abi::state::descriptors::DIRECTORY_LOCK;
+use afield_home_sys::thread::lock;
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::wire::Inherited;
+use afield_proto::messages::ToDeputy;
+
+use super::deputy::Passage;
+use crate::session::Session;
+
+impl Passage<'_> {
+    /// Fails if the guest has a `flock` or OFD lock that could not be handed to the deputy, such as a lock on
+    /// a directory.
+    pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
+        let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+        let is_file_services = |lock: &Lock<'_>| {
+            lock.kind == "OFDLCK" || lock.kind == "FLOCK" && lock.pid == i64::from(std::process::id())
+        };
+        let locks: Vec<_> = locks
+            .lines()
+            .filter_map(Lock::read)
+            .filter(is_file_services)
+            .collect();
+        for descriptor in &guest.spawn.descriptors {
+            if let Inherited::File { inode, flags, .. } = descriptor.object
+                && locks.iter().any(|lock| lock.inode == inode)
+            {
+                let name = format!("descriptor {}", descriptor.number);
+                return Err(match flags & libc::O_DIRECTORY as u32 {
+                    0 => Refusal::temporary(format!("the file of its {name} is locked")),
+                    _ => DIRECTORY_LOCK.refusal(name).into(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Translates the deputy's record-locked files to the target session's FUSE inode numbers.
+    pub(super) fn renumber_locks(&self, target: &Session) {
+        let former = std::mem::take(&mut lock(&self.deputy.status).left_lock_files);
+        if former.is_empty() {
+            return;
+        }
+        let mut nodes: Vec<(u64, u64)> = former.iter().map(|&(node, _)| (node, 0)).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        for (node, now) in &mut nodes {
+            let way = self.source.files.way_at_hand(*node);
+            *now = way
+                .and_then(|way| target.files.number_of(way))
+                .unwrap_or_default();
+        }
+        nodes.retain(|(_, now)| *now != 0);
+        let renumbered = former.iter().filter_map(|&(node, access)| {
+            let (_, now) = nodes.iter().find(|(other, _)| *other == node)?;
+            Some((*now, access))
+        });
+        lock(&self.deputy.status).lock_files = renumbered.collect();
+        // The session notices a failed channel by itself.
+        let _ = target.tell(&self.deputy, 0, &ToDeputy::LocksMoved(nodes), None);
+    }
+}
+
+/// Returns the inodes on which a process holds record locks.
+pub(crate) fn record_locks(pid: u32) -> Vec<u64> {
+    let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+    let is_its = |lock: &Lock<'_>| lock.kind == "POSIX" && lock.pid == i64::from(pid);
+    let mut inodes: Vec<u64> = locks
+        .lines()
+        .filter_map(Lock::read)
+        .filter(is_its)
+        .map(|lock| lock.inode)
+        .collect();
+    inodes.dedup();
+    inodes
+}
+
+/// A line of `/proc/locks`.
+#[derive(Debug, PartialEq, Eq)]
+struct Lock<'a> {
+    kind: &'a str,
+    pid: i64,
+    inode: u64,
+}
+
+impl<'a> Lock<'a> {
+    /// Parses a line such as `1: POSIX  ADVISORY  WRITE 1234 08:01:5678 0 EOF`. Blocked requests are marked
+    /// with `->`.
+    fn read(line: &'a str) -> Option<Self> {
+        let mut words = line.split_whitespace().skip(1).filter(|word| *word != "->");
+        let kind = words.next()?;
+        let pid = words.nth(2)?.parse().ok()?;
+        let inode = words.next()?.rsplit(':').next()?.parse().ok()?;
+        Some(Self { kind, pid, inode })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locks_are_read_as_the_kernel_shows_them() {
+        let read = |line| Lock::read(line).map(|lock| (lock.kind, lock.pid, lock.inode));
+        let held = "1: POSIX  ADVISORY  WRITE 1234 08:01:5678 0 EOF";
+        assert_eq!(read(held), Some(("POSIX", 1234, 5678)));
+        assert_eq!(
+            read("2: -> FLOCK  ADVISORY  READ 7 fe:00:9 0 EOF"),
+            Some(("FLOCK", 7, 9))
+        );
+        assert_eq!(
+            read("3: OFDLCK ADVISORY  WRITE -1 08:01:5 0 0"),
+            Some(("OFDLCK", -1, 5))
+        );
+        assert_eq!(read(""), None);
+    }
+}

@@ -1,0 +1,203 @@
+//! A node as the source of a move.
+
+pub(super) mod deputy;
+pub(super) mod locks;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_home_sys::thread::lock;
+use afield_image::Image;
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::wire::{Descriptor, Inherited};
+
+use self::deputy::Passage;
+use super::driver::{Failure, Sink, Snapshot, Source};
+use super::memory::Pieces;
+use super::removed::{Aliases, has_name};
+use super::stopped::{Awake, check_awake};
+use super::{told, told_of_guest};
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+pub(super) struct Guests<'a> {
+    source: &'a Arc<Session>,
+    /// The session that will serve the deputies; `None` if they become the programs again.
+    target: Option<&'a Arc<Session>>,
+    aliases: Option<Aliases>,
+    tracked: Option<u32>,
+    stopped: HashMap<u32, Passage<'a>>,
+    /// What the node has said about the stopped guests, until they are described.
+    departed: HashMap<u32, MovedGuest>,
+    /// Deputies of stopped processes, which have to work during the move.
+    awake: Vec<Awake>,
+}
+
+impl<'a> Guests<'a> {
+    pub(super) fn new(
+        source: &'a Arc<Session>,
+        target: Option<&'a Arc<Session>>,
+        named: &Arc<DeputyEntry>,
+    ) -> Result<Self, Refusal> {
+        Ok(Self {
+            source,
+            target,
+            aliases: target.map(Aliases::new),
+            tracked: None,
+            stopped: HashMap::new(),
+            departed: HashMap::new(),
+            awake: Awake::new(source, named)?.into_iter().collect(),
+        })
+    }
+
+    /// Adds to a node's description what only its session knows.
+    fn snapshot(&self, deputy: &Arc<DeputyEntry>, mut guest: MovedGuest) -> Result<Snapshot, String> {
+        if guest.spawn.pid != deputy.pid {
+            return Err(format!("node {} replied about a different process", self.name()));
+        }
+        guest.spawn.is_spread = deputy.job_record.supervisor.is_some();
+        let locked = lock(&deputy.status).lock_files.clone();
+        for Descriptor { number, object } in &mut guest.spawn.descriptors {
+            if matches!(*object, Inherited::File { node, .. } if locked.iter().any(|(other, _)| *other == node))
+            {
+                guest.locked.push(*number);
+            }
+            self.expose(deputy, object)
+                .map_err(|why| format!("its descriptor {number} refers to {why}"))?;
+        }
+        for file in &mut guest.mapped {
+            self.expose(deputy, file)
+                .map_err(|why| format!("it has mapped {why}"))?;
+        }
+        let image = Image::decode(&guest.image).map_err(|error| format!("its image: {error}"))?;
+        Ok(Snapshot { guest, image })
+    }
+
+    /// Makes an object reachable without the source's session.
+    fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), String> {
+        match (object, &self.aliases) {
+            // The guest may have received it from another guest, and not used it yet.
+            (Inherited::Handle { handle, .. }, _) => self
+                .source
+                .lend(deputy, *handle)
+                .map_err(|error| error.to_string())?,
+            (
+                Inherited::File {
+                    node, path, inode, ..
+                },
+                Some(aliases),
+            ) => {
+                let file = self.source.guests_file(std::mem::take(node), path, *inode)?;
+                *inode = aliases.expected_inode(&file).map_err(|errno| errno.to_string())?;
+                *path = aliases.path_to(file)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn member(&self, pid: u32) -> Result<&Passage<'a>, &'static str> {
+        self.stopped.get(&pid).ok_or("it is not stopped")
+    }
+}
+
+impl Source for Guests<'_> {
+    fn name(&self) -> &str {
+        &self.source.name
+    }
+
+    fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal> {
+        let source = self.source;
+        let sharers = source.node.sharers(seeds.to_vec());
+        let sharers = sharers.map_err(|error| format!("node {}: {error}", source.name))?;
+        let mut files = sharers
+            .posix_objects
+            .iter()
+            .filter_map(|(path, inode)| source.mapped_file(path, *inode));
+        Ok((sharers.pids, files.any(|file| has_name(&file))))
+    }
+
+    fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal> {
+        let (source, deputy) = (self.source, self.source.deputy(pid).ok_or("it has ended")?);
+        if self.target.is_some() && source.files.unusual().of(pid).is_some() {
+            // Another process would open its files at the target.
+            return Err("it has capabilities that its user lacks".into());
+        }
+        self.tracked = Some(pid);
+        let (guest, pause_ns) = told_of_guest(&source.name, source.node.precopy(pid))?;
+        told(&source.name, source.node.round(pid))?;
+        Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
+    }
+
+    fn stop(&mut self, pid: u32) -> Result<bool, Failure> {
+        let source = self.source;
+        let deputy = source
+            .deputy(pid)
+            .ok_or_else(|| Refusal::temporary("it is starting or ending"))?;
+        self.awake.extend(Awake::new(source, &deputy)?);
+        let member = Passage { source, deputy };
+        member.keep_news()?;
+        let departed = told_of_guest(&source.name, source.node.depart(pid, self.tracked == Some(pid)));
+        let guest = departed.map_err(|refusal| {
+            member.take_back(self.target);
+            match refusal.is_temporary {
+                true => Failure::Busy(refusal),
+                false => Failure::Refused(refusal),
+            }
+        })?;
+        let may_share = !guest.sharers.is_empty();
+        self.stopped.insert(pid, member);
+        self.departed.insert(pid, guest);
+        Ok(may_share)
+    }
+
+    fn describe(&mut self, pid: u32, order: &[u32]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
+        let mut guest = self.departed.remove(&pid).ok_or("it is not stopped")?;
+        let member @ Passage { source, deputy } = self.member(pid)?;
+        check_awake(deputy)?;
+        source.end_spares(deputy).map_err(|error| error.to_string())?;
+        source.stand_ins.check(pid)?;
+        if !guest.sharers.is_empty() {
+            told_of_guest(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
+        }
+        let snapshot = self.snapshot(deputy, guest)?;
+        member.await_clear_streams()?;
+        member.refuse_locks(&snapshot.guest)?;
+        Ok((Arc::clone(deputy), snapshot))
+    }
+
+    fn hand_over(&mut self, pid: u32) -> Result<(), String> {
+        self.member(pid)?
+            .hand_over(self.target)
+            .map_err(|error| error.to_string())
+    }
+
+    fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
+        let mut pieces = Pieces::new(self.source, pid);
+        while let Some(mut piece) = pieces.next()? {
+            sink(&mut piece)?;
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, pid: u32) -> Result<(), String> {
+        match self.target {
+            Some(target) => self.member(pid)?.commit(target)?,
+            None => self.member(pid)?.retire(),
+        }
+        self.stopped.remove(&pid);
+        Ok(())
+    }
+
+    fn resume(&mut self) {
+        self.stopped
+            .values()
+            .for_each(|member| member.take_back(self.target));
+        let tracked = self.tracked.take().filter(|pid| !self.stopped.contains_key(pid));
+        for pid in self.stopped.drain().map(|(pid, _)| pid).chain(tracked) {
+            // If the link is gone, so is the guest.
+            let _ = self.source.node.stay(pid);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Brings home a process whose monotonic clocks are ahead of home's, as they are after home was suspended.
+//!
+//! A privileged process gets a time namespace. Any other stays stopped until home's clocks have caught
+//! up. By then it is completely at home, so the pause does not depend on the node.
+
+use std::time::Duration;
+
+use afield_export::files::rights::Rights;
+use afield_image::{Clocks, Image};
+
+use crate::migration::Why;
+
+/// `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
+const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;
+
+/// Interval at which a paused process is checked for having been killed.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A process that must not run before its clocks have reached a reading.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pause {
+    pid: u32,
+    until: Clocks,
+}
+
+impl Pause {
+    /// Returns the longest pause that is better than leaving the process on its node.
+    pub(super) fn limit(why: Why<'_>) -> Duration {
+        match why {
+            Why::Waits(..) => Clocks::TOLERANCE,
+            Why::Drained => Duration::from_secs(24 * 3600),
+            _ => Duration::from_secs(300),
+        }
+    }
+
+    /// Decides whether the process needs a pause, and if so postpones the timers of its image.
+    pub(super) fn plan(pid: u32, image: &mut Image, limit: Duration) -> Result<Option<Self>, String> {
+        let pause = Self {
+            pid,
+            until: image.clocks,
+        };
+        let left = pause.left();
+        let is_privileged =
+            |pid| Rights::of(pid).is_some_and(|rights| !rights.sets()[0] & TIME_NAMESPACE_CAPABILITIES == 0);
+        if left.is_zero()
+            || left > Clocks::TOLERANCE && is_privileged(pid) && is_privileged(std::process::id())
+        {
+            return Ok(None);
+        }
+        if left > limit {
+            return Err(format!(
+                "its monotonic clock is {} s ahead of home's, which stops while home is suspended, \
+                 and it would be paused for that long; it can move to another node instead",
+                left.as_secs()
+            ));
+        }
+        image.clocks = Clocks::default();
+        // Sleeps need no correction: their deadlines are absolute.
+        let (_, alarm_us) = &mut image.interval_timers[libc::ITIMER_REAL as usize];
+        if *alarm_us > 0 {
+            *alarm_us = alarm_us.saturating_add(left.as_micros() as u64);
+        }
+        for timer in &mut image.timers {
+            if [libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME].contains(&timer.clock) && timer.left != (0, 0) {
+                let parts = [
+                    Duration::from_secs(timer.left.0 as u64),
+                    Duration::from_nanos(timer.left.1 as u64),
+                ];
+                let sum = parts.into_iter().fold(left, Duration::saturating_add);
+                timer.left = (
+                    sum.as_secs().try_into().unwrap_or(i64::MAX),
+                    sum.subsec_nanos().into(),
+                );
+            }
+        }
+        Ok(Some(pause))
+    }
+
+    fn left(self) -> Duration {
+        Clocks::of(self.pid).lag_behind(self.until)
+    }
+
+    /// Explains a noticeable pause to the user.
+    pub(super) fn notice(self) -> Option<String> {
+        let left = Some(self.left()).filter(|left| *left > Clocks::TOLERANCE)?;
+        Some(format!(
+            "paused for {} s, until home's monotonic clock has caught up",
+            left.as_secs()
+        ))
+    }
+
+    /// Returns when the process may run, or has been killed. The calling thread must be its tracer.
+    pub(super) fn wait(self) {
+        while !self.left().is_zero() && afield_image::sys::ptrace::registers(self.pid as i32).is_ok() {
+            std::thread::sleep(self.left().min(POLL_INTERVAL));
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! The agent's dialog with a deputy that is about to become its program again.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_deputy::restore::first_mapped;
+use afield_export::files::rights::Rights;
+use afield_home_sys::thread::lock;
+use afield_image::sys::ptrace;
+use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
+use afield_link::frame::Kind;
+use afield_link::migration::Refusal;
+use afield_link::wire::{self, Inherited};
+use afield_proto::channel::{ChannelError, Received};
+use afield_proto::messages::{FromDeputy, Luggage, ToDeputy};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::restore::{OPTIONS, Parts, Trial, await_program, remake};
+use super::sharing::SharedFiles;
+use super::walks;
+use crate::Agent;
+use crate::migration::driver::Snapshot;
+use crate::migration::guest::locks::record_locks;
+use crate::migration::stopped;
+use crate::placement::return_supervisor::Guardian;
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+/// Maximum time to wait for the deputy to reopen the guest's files.
+const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// `CAP_SYS_ADMIN` and `CAP_CHECKPOINT_RESTORE`, either of which lets a process choose its thread ids.
+const CHOOSES_IDS: u64 = 1 << 21 | 1 << 40;
+
+/// A deputy whose channel the mover reads, and its session.
+pub(super) struct Homecoming<'a> {
+    pub(super) source: &'a Arc<Session>,
+    pub(super) deputy: Arc<DeputyEntry>,
+}
+
+/// All of a guest, at home.
+pub(super) struct Guest {
+    /// Memory copied before the guest was stopped.
+    precopy: VecDeque<Vec<u8>>,
+    luggage: Luggage,
+    image: Image,
+    /// Descriptor numbers of the mapped files; -1 for memory not shared with other guests.
+    files: Vec<i32>,
+    /// The descriptors in `files` that stay open, to preserve record locks.
+    kept: Vec<i32>,
+    closed_on_execve: Vec<u32>,
+    pieces: VecDeque<Vec<u8>>,
+}
+
+impl Guest {
+    fn parts(&self) -> Parts<'_> {
+        Parts {
+            files: &self.files,
+            closed_on_execve: &self.closed_on_execve,
+            kept: &self.kept,
+        }
+    }
+}
+
+impl Homecoming<'_> {
+    /// Decodes the guest's image and sends the deputy descriptors for its open and mapped files.
+    pub(super) fn unpack(
+        &self,
+        Snapshot { guest, image }: Snapshot,
+        (precopy, pieces): (VecDeque<Vec<u8>>, VecDeque<Vec<u8>>),
+        shared: &mut SharedFiles,
+    ) -> Result<Guest, String> {
+        walks::refuse_walk(&guest.spawn, &image, precopy.iter().chain(&pieces))?;
+        let mut luggage = Luggage {
+            descriptors: guest.spawn.descriptors,
+            mapped: guest.mapped,
+            program: 0,
+            name: image
+                .threads
+                .first()
+                .map_or_else(Vec::new, |thread| thread.name.clone()),
+            umask: guest.spawn.umask,
+            limits: guest.spawn.limits,
+            agent: std::process::id(),
+            locked: record_locks(self.deputy.pid),
+        };
+        if image.files.iter().filter(|file| !file.memory).count() != luggage.mapped.len() {
+            return Err("its image does not fit".to_owned());
+        }
+        let mut files = Vec::with_capacity(image.files.len());
+        let mut numbers = first_mapped(&luggage.descriptors) as i32..;
+        let mut mapped = std::mem::take(&mut luggage.mapped).into_iter();
+        for (index, file) in image.files.iter().enumerate() {
+            if index == image.executable as usize {
+                luggage.program = luggage.mapped.len() as u32;
+            }
+            let object = match file.memory {
+                false => mapped.next(),
+                true => afield_sharing::mapped_memory(&image, index),
+            };
+            let opened = object.map(|object| luggage.mapped.push(object));
+            files.push(opened.and_then(|()| numbers.next()).unwrap_or(-1));
+        }
+        let is_kept = |(file, number): (&MappedFile, &i32)| {
+            (!file.memory && luggage.locked.contains(&file.inode)).then_some(*number)
+        };
+        let kept = image.files.iter().zip(&files).filter_map(is_kept).collect();
+        let mut count = 0;
+        let mapped = (first_mapped(&luggage.descriptors)..=u32::MAX).zip(&mut luggage.mapped);
+        let open = luggage
+            .descriptors
+            .iter_mut()
+            .map(|open| (open.number, &mut open.object));
+        for (number, object) in open.chain(mapped) {
+            let opened = shared.open(self.source, (self.deputy.pid, number), object);
+            let file = match (
+                opened.map_err(|error| format!("its shared memory: {error}"))?,
+                object,
+            ) {
+                (Some(file), object) => {
+                    *object = Inherited::Borrowed {
+                        pid: 0,
+                        number: count,
+                    };
+                    file
+                }
+                (
+                    None,
+                    Inherited::File {
+                        node, path, inode, ..
+                    },
+                ) => {
+                    let file = self
+                        .source
+                        .guests_file(std::mem::replace(node, count.into()), path, *inode);
+                    file.map_err(|why| format!("it uses {why}"))?
+                }
+                _ => continue,
+            };
+            let told = self
+                .source
+                .tell(&self.deputy, 0, &ToDeputy::ReturnFile, Some(file));
+            told.map_err(|error| error.to_string())?;
+            count += 1;
+        }
+        Ok(Guest {
+            precopy,
+            luggage,
+            image,
+            kept,
+            files,
+            closed_on_execve: guest.closed_on_execve,
+            pieces,
+        })
+    }
+
+    /// Has the deputy open everything, and a child of it try the restore.
+    pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
+        let keeps_ids = self.check_ids(guest)?;
+        let trial = self.ask(ToDeputy::Return(Box::new(guest.luggage.clone())))?;
+        guest.image.credentials = Some(trial.credentials.clone());
+        trial.run(&guest.image, &guest.parts())?;
+        if !keeps_ids {
+            guest.image.lock_owners = guest
+                .image
+                .find_lock_owners(guest.precopy.iter().chain(&guest.pieces));
+        }
+        Ok(())
+    }
+
+    /// Whether all threads can keep their ids. An error if they cannot, and the ids cannot be corrected either.
+    fn check_ids(&self, guest: &Guest) -> Result<bool, Refusal> {
+        let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
+        let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;
+        let chooses = rights.sets()[0] & CHOOSES_IDS != 0;
+        let most = std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap_or_default();
+        let most: u32 = most.trim().parse().unwrap_or_default();
+        let is_free = |id: u32| id < most && !Path::new(&format!("/proc/{id}")).exists();
+        if chooses && others.iter().all(|thread| is_free(thread.id)) {
+            return Ok(true);
+        }
+        match afield_image::notes_ids(&guest.image, guest.precopy.iter().chain(&guest.pieces)) {
+            true => Ok(false),
+            false => Err(afield_image::Refusal::ThreadIds.to_string().into()),
+        }
+    }
+
+    /// Sends the deputy a request and waits for [`FromDeputy::Prepared`]. Messages for the guest are buffered
+    /// meanwhile.
+    fn ask(&self, request: ToDeputy) -> Result<Trial, String> {
+        let told = self.source.tell(&self.deputy, 0, &request, None);
+        told.map_err(|error| error.to_string())?;
+        let deadline = Instant::now() + PREPARE_TIME_MAX;
+        while Instant::now() < deadline {
+            let _ = self.deputy.flush();
+            match self.hear()? {
+                Heard::Answer(answer) => return answer,
+                Heard::End => return Err("it has ended meanwhile".to_owned()),
+                Heard::Nothing => self.await_words(),
+            }
+        }
+        Err("its deputy does not answer".to_owned())
+    }
+
+    /// Waits up to 5 ms for the deputy's channel to become readable.
+    fn await_words(&self) {
+        let time = Timespec {
+            tv_sec: 0,
+            tv_nsec: 5_000_000,
+        };
+        let mut polls = [PollFd::from_borrowed_fd(self.deputy.channel(), PollFlags::IN)];
+        let _ = poll(&mut polls, Some(&time));
+    }
+
+    /// Reads and handles pending messages from the deputy.
+    fn hear(&self) -> Result<Heard, String> {
+        let mut incoming = lock(&self.deputy.incoming);
+        let received = match incoming.receive(self.deputy.channel(), false) {
+            Ok(received) => received,
+            Err(ChannelError::Io(_)) => Received::End,
+            Err(error) => return Err(error.to_string()),
+        };
+        while let Some(frame) = incoming.next_frame().map_err(|error| error.to_string())? {
+            if frame.kind != Kind::Control {
+                continue;
+            }
+            let message: FromDeputy = wire::decode(&frame.payload).map_err(|error| error.to_string())?;
+            let descriptor = match message.has_descriptor() {
+                true => Some(incoming.take_descriptor().map_err(|error| error.to_string())?),
+                false => None,
+            };
+            match message {
+                FromDeputy::Prepared(answer) => {
+                    let trial = |credentials: Box<_>| Some(Trial::new(*credentials, descriptor?));
+                    let answer = answer.map(trial).transpose();
+                    return Ok(answer.map_or(Heard::Nothing, Heard::Answer));
+                }
+                FromDeputy::Told => self.deputy.has_told(),
+                FromDeputy::Watches => self.deputy.set_watching(descriptor),
+                FromDeputy::Done => self.source.streams.is_done(&self.deputy),
+                message => {
+                    if let Some(news) = &mut lock(&self.deputy.status).news {
+                        let _ = news.keep(message);
+                    }
+                }
+            }
+        }
+        Ok(match received {
+            Received::End => Heard::End,
+            _ => Heard::Nothing,
+        })
+    }
+
+    /// Turns the deputy into the guest's program and returns its stopped threads. An error here loses the
+    /// process, hence the earlier dry run.
+    pub(super) fn restore(
+        &self,
+        mut guest: Guest,
+        guardian: Option<(&Agent, &Guardian)>,
+    ) -> Result<Vec<ThreadId>, String> {
+        let pid = self.deputy.pid as i32;
+        stopped::detach(&self.deputy);
+        ptrace::seize(pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+        let told = self.source.tell(&self.deputy, 0, &ToDeputy::Become, None);
+        told.map_err(|error| error.to_string())?;
+        if !await_program(pid)? {
+            return Err("its deputy has ended".to_owned());
+        }
+        // What the deputy has said to its guest until its end is pending now, before what has come for the process since.
+        // The channel must end there even if another process has a copy of its other end.
+        let _ = rustix::net::shutdown(self.deputy.channel(), rustix::net::Shutdown::Read);
+        while let Heard::Nothing | Heard::Answer(_) = self.hear()? {}
+        let news = lock(&self.deputy.status).news.take().unwrap_or_default();
+        guest.image.pending.extend(news.signals().map(Signal));
+
+        let id = ThreadId {
+            outer: pid,
+            inner: self.deputy.pid,
+        };
+        let present = guest.image.present.take().unwrap_or_default();
+        let fill = |restore: &mut Restore| {
+            if let Some((agent, guardian)) = guardian {
+                let command = lock(&self.deputy.status).command.clone();
+                guardian.take(agent, self.deputy.pid, &command, restore);
+            }
+            let filler = restore.filler();
+            let failed = |error: std::io::Error| format!("writing its memory: {error}");
+            while let Some(piece) = guest.precopy.pop_front() {
+                filler.fill_within(&piece, &present).map_err(failed)?;
+            }
+            while let Some(piece) = guest.pieces.pop_front() {
+                filler.fill(&piece).map_err(failed)?;
+            }
+            Ok(())
+        };
+        let parts = Parts {
+            files: &guest.files,
+            closed_on_execve: &guest.closed_on_execve,
+            kept: &guest.kept,
+        };
+        let before: Vec<u32> = guest.image.threads.iter().map(|thread| thread.id).collect();
+        let mut threads = remake(id, guest.image, &parts, fill)?;
+        for (thread, before) in threads.iter_mut().zip(before) {
+            thread.inner = before;
+        }
+        Ok(threads)
+    }
+}
+
+/// The result of reading a deputy's channel.
+enum Heard {
+    Nothing,
+    Answer(Result<Trial, String>),
+    /// The deputy has closed its channel.
+    End,
+}

@@ -1,0 +1,254 @@
+//! Home as the target of a move: each deputy becomes its program again, in place.
+//!
+//! There is no way back from that, so all memory is first collected in the agent, and a child of the deputy tries the rest
+//! ([`restore`]). Then the deputy executes the program, and the agent replaces its memory and threads before the first instruction.
+
+mod clocks;
+mod deputy;
+mod restore;
+mod sharing;
+mod walks;
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use afield_abi::arch::native::cpu::Cpu;
+use afield_coordination::events;
+use afield_home_sys::thread::lock;
+use afield_image::ThreadId;
+use afield_image::sys::ptrace;
+use afield_link::migration::Refusal;
+use afield_link::wire::{Descriptor, Inherited};
+use afield_proto::reports::{Explained, Moved, Progress};
+use tracing::debug;
+
+use self::clocks::Pause;
+use self::deputy::{Guest, Homecoming};
+use self::sharing::SharedFiles;
+use super::driver::{Failure, Sink, Snapshot, Target};
+use super::{HOME, Watcher, Why};
+use crate::Agent;
+use crate::migration::returned::Expected;
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+/// Called with the threads of a guest's group when they are at home and do not run yet.
+pub(crate) type BeforeItRuns<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
+
+/// A system call that must fail even though the guest has migrated home.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FailedCall {
+    pub(crate) call: u32,
+    pub(crate) errno: i32,
+}
+
+pub(super) struct Home<'a, 'b> {
+    agent: &'a Agent,
+    /// The session that serves the deputies.
+    session: &'a Arc<Session>,
+    /// The deputy of the process whose move was requested.
+    named: &'a DeputyEntry,
+    why: Why<'a>,
+    before_it_runs: Option<&'a mut BeforeItRuns<'b>>,
+    group: Group<'a>,
+}
+
+/// What has been collected so far. A member passes from `created` to `completed` to `threads`.
+#[derive(Default)]
+struct Group<'a> {
+    precopy: VecDeque<Vec<u8>>,
+    created: HashMap<u32, (Homecoming<'a>, Snapshot, VecDeque<Vec<u8>>)>,
+    completed: HashMap<u32, (Homecoming<'a>, Guest)>,
+    /// Those of the named process come first. `outer` is a thread's id at home, `inner` that on the node.
+    threads: Vec<ThreadId>,
+    shared: SharedFiles,
+    pauses: Vec<Pause>,
+    explained: HashMap<u32, (Option<Explained>, Expected<'a>)>,
+}
+
+impl<'a, 'b> Home<'a, 'b> {
+    pub(super) fn new(
+        agent: &'a Agent,
+        (session, named): (&'a Arc<Session>, &'a DeputyEntry),
+        why: Why<'a>,
+        before_it_runs: Option<&'a mut BeforeItRuns<'b>>,
+    ) -> Self {
+        Self {
+            agent,
+            session,
+            named,
+            why,
+            before_it_runs,
+            group: Group::default(),
+        }
+    }
+}
+
+impl Target for Home<'_, '_> {
+    fn name(&self) -> &str {
+        HOME
+    }
+
+    fn cpu(&self) -> Cpu {
+        afield_image::local_cpu()
+    }
+
+    /// A guest that has made a call waits anyway, and one that mostly waits writes little memory.
+    fn wants_precopy(&self) -> bool {
+        matches!(self.why, Why::Asked | Why::Drained)
+    }
+
+    fn prepare(&mut self, _: Snapshot) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure> {
+        if matches!(self.why, Why::Waits(..)) && snapshot.guest.spawn.descriptors.iter().any(is_directory) {
+            return Err("it has directories open whose identity might change".into());
+        }
+        let (pid, explained) = (deputy.pid, self.session.explain(deputy.pid));
+        let expected = self.agent.returned.expect(std::slice::from_ref(&explained));
+        self.group.explained.insert(pid, (explained, expected));
+        self.group.shared.announce(&snapshot.guest);
+        let member = Homecoming {
+            source: self.session,
+            deputy: Arc::clone(deputy),
+        };
+        self.group
+            .created
+            .insert(pid, (member, snapshot, VecDeque::new()));
+        Ok(())
+    }
+
+    fn write(
+        &mut self,
+        pid: u32,
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let created = self.group.created.get_mut(&pid);
+        let pieces = created.map_or(&mut self.group.precopy, |(.., pieces)| pieces);
+        read(&mut |piece| {
+            pieces.push_back(std::mem::take(piece));
+            Ok(())
+        })
+    }
+
+    fn complete(&mut self, pid: u32) -> Result<(), Refusal> {
+        let group = &mut self.group;
+        let (member, mut snapshot, pieces) = group.created.remove(&pid).ok_or("it has not arrived")?;
+        group
+            .pauses
+            .extend(Pause::plan(pid, &mut snapshot.image, Pause::limit(self.why))?);
+        let mut guest = member.unpack(
+            snapshot,
+            (std::mem::take(&mut group.precopy), pieces),
+            &mut group.shared,
+        )?;
+        member.rehearse(&mut guest)?;
+        group.completed.insert(pid, (member, guest));
+        Ok(())
+    }
+
+    fn confirm(&mut self, watcher: &mut Watcher<'_>) -> Result<(), String> {
+        if let Some(notice) = self.group.pauses.iter().find_map(|pause| pause.notice()) {
+            watcher(Progress::Waiting(notice))?;
+        }
+        let mut members = self.group.completed.values();
+        match self.session.is_over()
+            || members.any(|(member, _)| !self.session.deputies.contains(&member.deputy))
+        {
+            true => Err("it has ended meanwhile".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    fn commit(&mut self, pid: u32) -> Result<(), String> {
+        let (member, guest) = self.group.completed.remove(&pid).ok_or("it has not arrived")?;
+        let threads = member.restore(guest, self.why.guardian(self.agent))?;
+        let at = if pid == self.named.pid {
+            0
+        } else {
+            self.group.threads.len()
+        };
+        self.group.threads.splice(at..at, threads);
+        Ok(())
+    }
+
+    fn run(&mut self, pids: &[u32]) {
+        std::mem::take(&mut self.group.shared).seal(pids);
+        // The agent must not exit for lack of guests during a pause.
+        lock(&self.agent.state).starting += 1;
+        let hook = self
+            .before_it_runs
+            .as_mut()
+            .filter(|_| pids.contains(&self.named.pid));
+        self.group
+            .run(hook.and_then(|hook| hook(&self.group.threads).err()));
+        lock(&self.agent.state).starting -= 1;
+    }
+
+    fn record(&mut self, pid: u32, moved: &mut Moved) {
+        match self.why {
+            Why::Call(call) if pid == self.named.pid => moved.for_call = Some(call.to_owned()),
+            Why::Waits(loss, _) => moved.loss = Some(loss),
+            _ => {}
+        }
+        let text = format!("home from {}{}", moved.from, self.why.text());
+        self.session.journal.record(events::Kind::Move, pid, text);
+        if let Some((Some(mut explained), _expected)) = self.group.explained.remove(&pid) {
+            HOME.clone_into(&mut explained.node);
+            explained.moves.0 += 1;
+            explained.moves.1.push(moved.clone());
+            self.agent.returned.add(explained);
+        }
+    }
+
+    /// The guest repeats its interrupted call, which then fails, and may exit at once.
+    fn give_up(&mut self, refusal: &Refusal) {
+        if let Why::Call(call) = self.why {
+            self.session.explain_stay(self.named.pid, call, &refusal.why);
+            lock(&self.named.status).stays = true;
+        }
+    }
+
+    fn discard(&mut self) {
+        self.group = Group::default();
+    }
+}
+
+impl Group<'_> {
+    /// Resumes the threads. A thread in the system call named by `fails` gets its errno instead of restarting
+    /// the call.
+    fn run(&self, fails: Option<FailedCall>) {
+        for thread in &self.threads {
+            if let Some(FailedCall { call, errno }) = fails
+                && let Ok(registers) = ptrace::registers(thread.outer)
+                && registers.system_call() == Some(call.into())
+            {
+                let registers = registers.after_call(-i64::from(errno));
+                if let Err(error) = ptrace::set_registers(thread.outer, &registers) {
+                    debug!("registers of {}: {error}", thread.outer);
+                }
+            }
+            // An error means that the thread has been killed meanwhile.
+            let _ = ptrace::set_options(thread.outer, 0);
+        }
+        self.pauses.iter().for_each(|pause| pause.wait());
+        // Detach only after clearing `PTRACE_O_EXITKILL` on all threads: the process may crash as soon as one
+        // runs, and a kill would truncate its core dump.
+        for thread in &self.threads {
+            afield_image::monitor::detach(thread.outer);
+        }
+    }
+}
+
+/// Returns whether a descriptor refers to a directory. Programs that walk directory trees compare device
+/// numbers, which differ at home.
+fn is_directory(descriptor: &Descriptor) -> bool {
+    match descriptor.object {
+        Inherited::File { flags, .. } | Inherited::Path { flags, .. } => {
+            flags & libc::O_DIRECTORY as u32 != 0
+        }
+        _ => false,
+    }
+}

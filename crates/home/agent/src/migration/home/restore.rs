@@ -1,0 +1,185 @@
+//! Restores a guest into its deputy's process when the guest migrates home.
+//!
+//! The deputy executes the guest's program, and the agent, as its tracer, replaces the new memory and threads
+//! with the guest's. This is irreversible, and can fail on the executable, on address space for the mappings
+//! or on the process limit. A child of the deputy therefore does a dry run first ([`Trial`]), with the
+//! deputy's credentials and limits but without the memory contents.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::time::Duration;
+
+use afield_home_sys::process;
+use afield_image::sys::memory;
+use afield_image::sys::ptrace::{self, Resume};
+use afield_image::{Credentials, Image, Restore, ThreadId};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+/// Maximum time to wait for the dry-run child to become ready.
+const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The ptrace options that [`Restore`] requires. A partly restored process is killed if the agent exits.
+pub(super) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
+    | libc::PTRACE_O_TRACEFORK
+    | libc::PTRACE_O_TRACEVFORK
+    | libc::PTRACE_O_TRACECLONE
+    | libc::PTRACE_O_TRACEEXEC
+    | libc::PTRACE_O_EXITKILL;
+
+/// Runs a tracee until its next `execve`. Returns `false` if it exits instead.
+pub(super) fn await_program(pid: i32) -> Result<bool, String> {
+    let failed = |error: std::io::Error| error.to_string();
+    loop {
+        let status = ptrace::wait(pid).map_err(failed)?;
+        if !libc::WIFSTOPPED(status) {
+            return Ok(false);
+        }
+        if status >> 16 == libc::PTRACE_EVENT_EXEC {
+            return Ok(true);
+        }
+        let signal = match status >> 16 {
+            0 => libc::WSTOPSIG(status),
+            _ => 0,
+        };
+        ptrace::resume(pid, Resume::Run, signal).map_err(failed)?;
+    }
+}
+
+/// The file descriptor numbers needed to restore a guest.
+pub(super) struct Parts<'a> {
+    /// Descriptor for each file in the process image; -1 for memory that is recreated.
+    pub(super) files: &'a [i32],
+    pub(super) closed_on_execve: &'a [u32],
+    /// The descriptors in `files` that stay open after the restore.
+    pub(super) kept: &'a [i32],
+}
+
+/// Restores the guest's image into a process that has just executed the program. `fill` writes the memory.
+pub(super) fn remake(
+    id: ThreadId,
+    image: Image,
+    parts: &Parts<'_>,
+    fill: impl FnOnce(&mut Restore) -> Result<(), String>,
+) -> Result<Vec<ThreadId>, String> {
+    let failed = |error: afield_image::Error| error.to_string();
+    let mut restore = Restore::begin(id, image, parts.files).map_err(failed)?;
+    restore.allow_time_namespace();
+    for &number in parts.kept {
+        restore.keep_file(number);
+    }
+    for &number in parts.closed_on_execve {
+        let (set, closed) = (libc::F_SETFD as u64, libc::FD_CLOEXEC as u64);
+        let arguments = [number.into(), set, closed, 0, 0, 0];
+        restore.call(libc::SYS_fcntl as u64, arguments).map_err(failed)?;
+    }
+    fill(&mut restore)?;
+    restore.finish().map_err(failed)
+}
+
+/// A child of a deputy, used for a dry run of restoring the guest at home.
+#[derive(Debug)]
+pub(super) struct Trial {
+    /// Zero until it has reported.
+    pid: i32,
+    /// The deputy's, which the program is to have.
+    pub(super) credentials: Credentials,
+    /// It writes its pid when it is ready, waits for a byte, and writes an errno if the program cannot be executed.
+    channel: OwnedFd,
+}
+
+impl Trial {
+    pub(super) fn new(credentials: Credentials, channel: OwnedFd) -> Self {
+        Self {
+            pid: 0,
+            credentials,
+            channel,
+        }
+    }
+
+    /// Performs the dry run. An error describes a failure that the deputy would also hit.
+    pub(super) fn run(mut self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
+        let failed = |error: &dyn std::fmt::Display| format!("creating a trial process: {error}");
+        let mut pid = [0; 4];
+        if !self.has_words() || rustix::io::read(&self.channel, &mut pid) != Ok(4) {
+            return Err(failed(&"it did not start"));
+        }
+        self.pid = i32::from_ne_bytes(pid);
+        ptrace::seize(self.pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+        let outcome = self.become_program(image, parts);
+        self.end();
+        outcome
+    }
+
+    fn has_words(&self) -> bool {
+        let time = Timespec {
+            tv_sec: TRIAL_TIME_MAX.as_secs() as i64,
+            tv_nsec: 0,
+        };
+        let mut polls = [PollFd::from_borrowed_fd(self.channel.as_fd(), PollFlags::IN)];
+        poll(&mut polls, Some(&time)).is_ok_and(|count| count > 0)
+    }
+
+    fn become_program(&self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
+        rustix::io::write(&self.channel, &[0]).map_err(|errno| errno.to_string())?;
+        if !await_program(self.pid)? {
+            let mut errno = [0; 4];
+            let why = match rustix::io::read(&self.channel, &mut errno) {
+                Ok(4) => std::io::Error::from_raw_os_error(i32::from_ne_bytes(errno)).to_string(),
+                _ => "it has ended".to_owned(),
+            };
+            let program = image.files.get(image.executable as usize);
+            let path = program.map_or(&b""[..], |program| &program.path);
+            let path = Path::new(std::ffi::OsStr::new(
+                std::str::from_utf8(path).unwrap_or_default(),
+            ));
+            return Err(format!("{} cannot be executed at home: {why}", path.display()));
+        }
+        let mut image = image.clone();
+        // The pending signals belong to the guest and must not be delivered in the dry run.
+        image.pending.clear();
+        for thread in &mut image.threads {
+            thread.pending.clear();
+        }
+        let id = ThreadId {
+            outer: self.pid,
+            inner: self.pid as u32,
+        };
+        let mut notes = Vec::new();
+        if let Some((leader, others)) = image.threads.split_first_mut() {
+            for timer in &mut image.timers {
+                timer.rename_thread(leader.id as i32, self.pid);
+            }
+            leader.id = id.inner;
+            notes.extend(others.iter().map(|thread| (thread.clear_tid, thread.id)));
+        }
+        let mappings = image.mappings.iter().filter(|mapping| mapping.is_private());
+        let private: Vec<_> = mappings.map(|mapping| mapping.span).collect();
+        notes.retain(|(address, _)| {
+            private
+                .iter()
+                .any(|span| (span.start..span.end).contains(address))
+        });
+        // If thread ids cannot be chosen, the restore needs to find libc's cached copies of them.
+        let fill = |_: &mut Restore| {
+            for (address, id) in notes {
+                let _ = memory::write(self.pid, address, &id.to_ne_bytes());
+            }
+            Ok(())
+        };
+        remake(id, image, parts, fill).map(drop)
+    }
+
+    /// Kills the child and reaps all its threads.
+    fn end(&self) {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
+        let threads = threads.into_iter().flatten().flatten();
+        let id = |entry: std::fs::DirEntry| entry.file_name().to_str()?.parse::<i32>().ok();
+        let mut threads: Vec<i32> = threads.filter_map(id).collect();
+        // The leader's exit is reported only after the other threads have exited.
+        threads.sort_by_key(|&tid| tid == self.pid);
+        let _ = process::kill(self.pid as u32, libc::SIGKILL);
+        for tid in threads {
+            while ptrace::wait(tid).is_ok_and(|status| libc::WIFSTOPPED(status)) {}
+        }
+    }
+}

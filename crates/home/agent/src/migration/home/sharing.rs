@@ -1,0 +1,90 @@
+//! Open files that the agent creates for a group that comes home, because several deputies need the same one.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use afield_link::migration::MovedGuest;
+use afield_link::sharing::Attributes;
+use afield_link::wire::Inherited;
+use afield_sharing::MemoryFiles;
+use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
+
+use crate::session::Session;
+
+/// A member's pid and a descriptor number.
+type Slot = (u32, u32);
+
+#[derive(Default)]
+pub(super) struct SharedFiles {
+    memory: MemoryFiles,
+    /// The descriptors that later members borrow.
+    wanted: HashSet<Slot>,
+    opened: HashMap<Slot, OwnedFd>,
+    attributes: HashMap<u32, Vec<(u32, Attributes)>>,
+}
+
+impl SharedFiles {
+    /// Takes note of a member, before any file is opened.
+    pub(super) fn announce(&mut self, MovedGuest { spawn, .. }: &MovedGuest) {
+        self.attributes
+            .insert(spawn.pid, afield_sharing::pending_attributes(&spawn.descriptors));
+        for descriptor in &spawn.descriptors {
+            if let Inherited::Borrowed { pid, number } = descriptor.object {
+                self.wanted.insert((pid, number));
+            }
+        }
+    }
+
+    /// Sizes and seals the memfds of the members that have been restored.
+    pub(super) fn seal(self, restored: &[u32]) {
+        for (pid, attributes) in self.attributes.iter().filter(|(pid, _)| restored.contains(pid)) {
+            if let Err(error) = afield_sharing::set_attributes(*pid as i32, attributes) {
+                tracing::warn!(pid, "sealing a memfd: {error}");
+            }
+        }
+    }
+
+    /// The open file for a descriptor; `None` if the deputy provides it.
+    pub(super) fn open(
+        &mut self,
+        source: &Session,
+        slot: Slot,
+        object: &Inherited,
+    ) -> io::Result<Option<OwnedFd>> {
+        let is_wanted = self.wanted.contains(&slot);
+        let file = match object {
+            Inherited::Memory(file) if file.origin.is_none() => self.memory.open(file, (CWD, "/proc"))?,
+            Inherited::Borrowed { pid, number } => self
+                .opened
+                .get(&(*pid, *number))
+                .ok_or(io::ErrorKind::InvalidData)?
+                .try_clone()?,
+            Inherited::File {
+                node, flags, offset, ..
+            } if is_wanted => {
+                let path = source
+                    .files
+                    .path_descriptor(*node)
+                    .map_err(io::Error::from_raw_os_error)?;
+                if rustix::fs::fstat(&path)?.st_mode & libc::S_IFMT != libc::S_IFREG {
+                    return Err(io::ErrorKind::InvalidData.into());
+                }
+                let kept = OFlags::ACCMODE | OFlags::APPEND | OFlags::NONBLOCK | OFlags::SYNC;
+                let flags = OFlags::from_bits_retain(*flags) & kept | OFlags::CLOEXEC;
+                let file = rustix::fs::open(
+                    format!("/proc/thread-self/fd/{}", path.as_raw_fd()),
+                    flags,
+                    Mode::empty(),
+                )?;
+                rustix::fs::seek(&file, SeekFrom::Start(*offset as u64))?;
+                file
+            }
+            _ => return Ok(None),
+        };
+        if is_wanted {
+            self.opened.insert(slot, file.try_clone()?);
+        }
+        Ok(Some(file))
+    }
+}

@@ -1,0 +1,271 @@
+//! Home instead of failing: a call that can only be made at home brings its process there, which makes it then.
+//!
+//! The node forwards such a call as it does others. Here the guest is [brought home](super): that interrupts the call, which is made again where the program runs from then on. If the
+//! guest has to stay, the call fails as the table says, and so do later ones.
+//!
+//! A debugger and the process that it traces come home together. When a debugger starts a program, the child makes the call (`PTRACE_TRACEME`), and the debugger usually waits in `vfork` for the child. So the child comes
+//! first, with a copy of the memory that they share, which ends that wait. It runs when the debugger is at home as well.
+//!
+//! A guest that crashes comes home so that its memory is dumped as home's `core_pattern` says.
+
+use std::sync::{Arc, Weak};
+
+use afield_abi::syscalls::{self, Class, nr};
+use afield_export::files::rights::Rights;
+use afield_home_sys::process::limit_of;
+use afield_home_sys::thread::lock;
+use afield_image::ThreadId;
+use afield_link::wire::CallHeader;
+
+use super::{Destination, FailedCall, Patience, Watcher, Why, debugging};
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Outstanding, Session, SessionError};
+use crate::{Agent, listener};
+
+/// Minimum `RLIMIT_CORE` at which the kernel writes a core file.
+const PAGE_BYTES: u64 = 4096;
+
+/// Capability mask for `CAP_SYS_NICE`.
+const SCHEDULES: u64 = 1 << 23;
+
+/// System calls that are forwarded when they would lock more memory than the limit allows.
+const LOCKING: [u32; 4] = [nr::MLOCK, nr::MLOCK2, nr::MLOCKALL, nr::MMAP];
+
+/// Capability mask for `CAP_IPC_LOCK`.
+const LOCKS: u64 = 1 << 14;
+
+/// Capability mask for `CAP_SYS_ADMIN`.
+const ADMINISTERS: u64 = 1 << 21;
+
+/// If a system call requires migrating the guest home, returns the errno with which it fails on a node.
+pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
+    let arguments = header.arguments.map(|argument| argument.get());
+    match syscalls::row(header.number.get())?.class(&arguments) {
+        Class::Never(errno) if syscalls::is_for_home(header.number.get()) => Some(errno),
+        // The node forwards these calls only when it cannot handle them itself.
+        _ if header.number.get() == nr::PTRACE => Some(libc::EPERM),
+        _ if header.number.get() == nr::TEE => Some(libc::EINVAL),
+        _ if header.number.get() == nr::VMSPLICE => Some(libc::EBADF),
+        _ if LOCKING.contains(&header.number.get()) => Some(libc::EPERM),
+        _ => None,
+    }
+}
+
+/// The other process involved in a `ptrace` call.
+#[derive(Debug, Clone, Copy)]
+enum Other {
+    /// The process that will trace the caller, and the tracing thread unless it is the main thread.
+    Tracer(u32, Option<u32>),
+    /// The process that the caller wants to trace.
+    Traced(u32),
+}
+
+impl Other {
+    fn of(deputy: &DeputyEntry, header: &CallHeader) -> Option<Self> {
+        let [request, target] = [0, 1].map(|index: usize| header.arguments[index].get() as u32);
+        match (header.number.get(), request) {
+            (nr::PTRACE, libc::PTRACE_TRACEME) => {
+                let thread = Some(target).filter(|thread| *thread != 0);
+                deputy.parent.map(|parent| Self::Tracer(parent, thread))
+            }
+            (nr::PTRACE, _) => Some(Self::Traced(target)),
+            _ => None,
+        }
+    }
+
+    fn pid(self) -> u32 {
+        let (Self::Tracer(pid, _) | Self::Traced(pid)) = self;
+        pid
+    }
+}
+
+/// Returns whether home's kernel dumps core for a process with this `RLIMIT_CORE`.
+fn is_dumped(limit: u64) -> bool {
+    let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap_or_default();
+    match pattern.starts_with('|') {
+        // The kernel uses a limit of 1 to recognize the core dump handler itself.
+        true => limit != 1,
+        false => limit >= PAGE_BYTES,
+    }
+}
+
+/// Returns whether the process has the privileges for the system call to succeed at home.
+fn is_worth_it(pid: u32, header: &CallHeader) -> bool {
+    let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
+    match header.number.get() {
+        nr::PTRACE | nr::TEE | nr::VMSPLICE => true,
+        nr::UNSHARE if header.arguments[0].get() & libc::CLONE_NEWUSER as u64 != 0 => true,
+        number if LOCKING.contains(&number) => has(LOCKS),
+        nr::SCHED_SETSCHEDULER => has(SCHEDULES) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,
+        _ => has(ADMINISTERS),
+    }
+}
+
+/// Makes a debugger's thread attach to the program it started. Kills the program on failure.
+fn have_traced(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
+    let (Some(tracer), Some(traced)) = (tracer, traced) else {
+        return;
+    };
+    if let Err(error) = debugging::have_traced(tracer.outer, traced.outer) {
+        tracing::info!(pid, "it cannot trace process {}: {error}", traced.outer);
+    }
+}
+
+impl Session {
+    /// Handles a system call that only works at home: migrates the guest, or fails the call with `errno`.
+    pub(crate) fn call_home(
+        self: &Arc<Self>,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        header: &CallHeader,
+        errno: i32,
+    ) -> Result<(), SessionError> {
+        let number = header.number.get();
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        // At home, performance counters for another guest would only measure its deputy.
+        let counts_guest =
+            number == nr::PERF_EVENT_OPEN && self.deputy(header.arguments[1].get() as u32).is_some();
+        let is_worth_it = is_worth_it(deputy.pid, header);
+        let may_come = !counts_guest && !lock(&deputy.status).stays && is_worth_it;
+        let Some(agent) = agent.filter(|_| may_come) else {
+            // If the guest may not lock the memory at home either, use the errno of the node's kernel.
+            let errno = match is_worth_it || !LOCKING.contains(&number) {
+                true => errno,
+                false => libc::ENOMEM,
+            };
+            return self.refuse(deputy.pid, id, (number, errno));
+        };
+        self.pending
+            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        let (session, guest, other) = (Arc::clone(self), Arc::clone(deputy), Other::of(deputy, header));
+        let work = move || session.bring(&agent, (&guest, other), id, (number, errno));
+        let started = std::thread::Builder::new()
+            .stack_size(listener::STACK_BYTES)
+            .spawn(work);
+        if started.is_err() && self.pending.remove(id).is_some() {
+            return self.fail_call(id, errno);
+        }
+        Ok(())
+    }
+
+    fn bring(
+        self: &Arc<Self>,
+        agent: &Arc<Agent>,
+        (guest, other): (&Arc<DeputyEntry>, Option<Other>),
+        id: u64,
+        (number, errno): (u32, i32),
+    ) {
+        let name = syscalls::row(number).map_or("", |row| row.name);
+        let is_afield = |pid: u32| {
+            let sessions = agent.sessions();
+            pid != guest.pid && sessions.iter().any(|session| session.deputy(pid).is_some())
+        };
+        let bring = |pid| agent.bring_home(pid, Why::Call(name), (Patience::for_each(), &mut |_| Ok(())));
+        let brought = match other.filter(|other| is_afield(other.pid())) {
+            Some(Other::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
+            Some(Other::Tracer(pid, thread)) => {
+                let mut bring_tracer = |group: &[ThreadId]| {
+                    let traced = group.first();
+                    let mut trace = |tracer: &[ThreadId]| {
+                        if let Some(thread) = thread {
+                            have_traced(pid, tracer.iter().find(|other| other.inner == thread), traced);
+                        }
+                        Ok(())
+                    };
+                    if !is_afield(pid) {
+                        // The two share memory, and have come together.
+                        return trace(group);
+                    }
+                    let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
+                    let brought = agent.migrate(
+                        pid,
+                        Destination::Home(Why::Call(name), Some(&mut trace)),
+                        false,
+                        how,
+                    );
+                    brought.map(drop).map_err(|why| {
+                        tracing::info!(pid, "it cannot trace process {}: {why}", guest.pid);
+                        // An error means that the link is gone, and the job with it.
+                        let _ = self.unsupported(pid, number, errno);
+                        FailedCall { call: number, errno }
+                    })
+                };
+                let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
+                agent.migrate(
+                    guest.pid,
+                    Destination::Home(Why::Call(name), Some(&mut bring_tracer)),
+                    false,
+                    how,
+                )
+            }
+            None => bring(guest.pid),
+        };
+        let Err(why) = brought else {
+            return;
+        };
+        if !self.deputies.contains(guest) {
+            // It has left with its group, and makes the call again.
+            return;
+        }
+        if !lock(&guest.status).stays {
+            self.explain_stay(guest.pid, name, &why);
+        }
+        tracing::info!(
+            pid = guest.pid,
+            "{name} is possible only at home, and it stays on {}: {why}",
+            self.name
+        );
+        if self.pending.remove(id).is_some()
+            && let Err(error) = self.refuse(guest.pid, id, (number, errno))
+        {
+            self.end(&error);
+        }
+    }
+
+    /// Fails a home-only system call of a guest that is not migrating. Notifies the user, except for memory
+    /// locking, which the node may still perform.
+    fn refuse(&self, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
+        if !LOCKING.contains(&number) {
+            self.unsupported(pid, number, errno)?;
+        }
+        self.fail_call(id, errno)
+    }
+
+    /// Handles a guest that is about to dump core, migrating it home if possible. `core` is its dump size
+    /// limit in bytes.
+    pub(crate) fn crashes(self: &Arc<Self>, pid: u32, core: u64) -> Result<(), SessionError> {
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        let guest = self.deputy(pid).filter(|guest| !lock(&guest.status).stays);
+        let (Some(agent), Some(guest), true) = (agent, guest, is_dumped(core)) else {
+            return Ok(self.node.dies(pid)?);
+        };
+        if std::mem::replace(&mut lock(&guest.status).crashes, true) {
+            return Ok(());
+        }
+        let work = move || {
+            if let Err(why) = agent.migrate(
+                pid,
+                Destination::Home(Why::Call("a core dump"), None),
+                true,
+                (Patience::for_each(), &mut |_| Ok(())),
+            ) {
+                tracing::info!(pid, "its memory is dumped on its node: {why}");
+                lock(&guest.status).crashes = false;
+                // The guest may have migrated to another node meanwhile. If a link is gone, so are its
+                // guests.
+                for session in agent.sessions() {
+                    if session.deputy(pid).is_some() {
+                        let _ = session.node.dies(pid);
+                    }
+                }
+            }
+        };
+        let started = std::thread::Builder::new()
+            .stack_size(listener::STACK_BYTES)
+            .spawn(work);
+        match started {
+            Ok(_) => Ok(()),
+            Err(_) => Ok(self.node.dies(pid)?),
+        }
+    }
+}

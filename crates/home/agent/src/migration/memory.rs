@@ -1,0 +1,156 @@
+//! Transfers the memory of migrating processes from and to nodes.
+//!
+//! Pages are sent in [dedicated frames](Kind::Memory). Small RPCs, ordered with those frames, provide flow
+//! control and report errors.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Mutex;
+
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::migration::PIECES_MAX;
+use afield_link::stream::Writer;
+use afield_rpc::endpoint::{Pending, Remote};
+
+use super::told;
+use crate::session::{Session, SessionError};
+
+/// Number of memory chunks sent per acknowledgement request.
+const GROUP: usize = 8;
+
+/// Memory chunks received from a node and not yet consumed, by pid.
+#[derive(Debug, Default)]
+pub(crate) struct Memories(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
+
+impl Memories {
+    /// Queues a received memory chunk, or discards it if the migration was aborted.
+    pub(crate) fn take_in(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
+        let mut memories = lock(&self.0);
+        let wanted = u32::try_from(pid).ok().and_then(|pid| memories.get_mut(&pid));
+        match wanted {
+            Some(pieces) if pieces.len() >= PIECES_MAX => Err(SessionError::Violation(format!(
+                "received more memory of process {pid} than requested"
+            ))),
+            Some(pieces) => {
+                pieces.push_back(piece);
+                Ok(())
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// A node's pending reply to a flow-control RPC.
+type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
+
+/// Reads a migrating guest's memory from its source node, chunk by chunk.
+pub(super) struct Pieces<'a> {
+    session: &'a Session,
+    pid: u32,
+    /// Outstanding chunk requests. Each reply arrives after the chunk that it describes.
+    asked: VecDeque<Answer<u32>>,
+}
+
+impl<'a> Pieces<'a> {
+    pub(super) fn new(session: &'a Session, pid: u32) -> Self {
+        lock(&session.memory.0).insert(pid, VecDeque::new());
+        Self {
+            session,
+            pid,
+            asked: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next memory chunk, or `None` after the last.
+    pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
+        let (session, pid) = (self.session, self.pid);
+        while self.asked.len() < PIECES_MAX {
+            let asked = session.node.begin_pages(pid);
+            self.asked
+                .push_back(asked.map_err(|error| format!("node {}: {error}", session.name))?);
+        }
+        let Some(answer) = self.asked.pop_front() else {
+            return Ok(None);
+        };
+        let length = told(&session.name, answer.wait())?;
+        if length == 0 {
+            // Drain the other outstanding requests, which return no data either.
+            for answer in self.asked.drain(..) {
+                told(&session.name, answer.wait())?;
+            }
+            return Ok(None);
+        }
+        let piece = lock(&session.memory.0)
+            .get_mut(&pid)
+            .and_then(VecDeque::pop_front);
+        match piece {
+            Some(piece) if piece.len() == length as usize => Ok(Some(piece)),
+            _ => Err(format!(
+                "node {} announces memory that it does not send",
+                session.name
+            )),
+        }
+    }
+}
+
+impl Drop for Pieces<'_> {
+    fn drop(&mut self) {
+        lock(&self.session.memory.0).remove(&self.pid);
+    }
+}
+
+/// Writes a migrating guest's memory to its target node.
+pub(super) struct Places<'a> {
+    session: &'a Session,
+    pid: u32,
+    /// Number of chunks sent since the last acknowledgement request.
+    unasked: usize,
+    asked: VecDeque<Answer<()>>,
+}
+
+impl<'a> Places<'a> {
+    pub(super) fn new(session: &'a Session, pid: u32) -> Self {
+        Self {
+            session,
+            pid,
+            unasked: 0,
+            asked: VecDeque::new(),
+        }
+    }
+
+    /// Sends a memory chunk, blocking if too many are in flight.
+    pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), String> {
+        let sent = self
+            .session
+            .writer
+            .write_frame(Kind::Memory, self.pid.into(), &[piece]);
+        sent.map_err(|error| format!("node {}: {error}", self.session.name))?;
+        self.unasked += 1;
+        if self.unasked == GROUP {
+            self.ask()?;
+        }
+        if self.asked.len() == PIECES_MAX / GROUP
+            && let Some(first) = self.asked.pop_front()
+        {
+            told(&self.session.name, first.wait())?;
+        }
+        Ok(())
+    }
+
+    fn ask(&mut self) -> Result<(), String> {
+        let asked = self.session.node.begin_filled(self.pid);
+        self.asked
+            .push_back(asked.map_err(|error| format!("node {}: {error}", self.session.name))?);
+        self.unasked = 0;
+        Ok(())
+    }
+
+    /// Waits until the node has written all chunks into the guest's memory.
+    pub(super) fn finish(&mut self) -> Result<(), String> {
+        self.ask()?;
+        for answer in self.asked.drain(..) {
+            told(&self.session.name, answer.wait())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,241 @@
+//! Moves processes between home and nodes.
+//!
+//! One [`driver`] takes a process, with the [`group`] that it shares memory with, from a source to a target:
+//!
+//! | | as a source | as a target |
+//! |---|---|---|
+//! | a node | [`guest`] | [`node`] |
+//! | home | [`native`] | [`home`] |
+
+pub mod cpu;
+mod debugging;
+mod driver;
+mod group;
+mod guest;
+mod home;
+pub(crate) mod home_calls;
+pub(crate) mod in_progress;
+pub(crate) mod memory;
+mod native;
+mod node;
+mod removed;
+mod retry;
+pub(crate) mod returned;
+pub(crate) mod stopped;
+pub mod vacate;
+
+use std::sync::Arc;
+
+use afield_home_sys::thread::lock;
+use afield_link::migration::Refusal;
+use afield_link::wire::presentable;
+use afield_proto::place::Place;
+use afield_proto::reports::{Moved, Progress};
+use afield_rpc::CallError;
+use afield_sched::Loss;
+
+use self::driver::Driver;
+use self::guest::Guests;
+use self::home::Home;
+use self::native::Natives;
+use self::native::process::refuse_foreign;
+use self::node::Node;
+use crate::Agent;
+use crate::placement::return_supervisor::Guardian;
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+pub(super) use guest::deputy::News;
+pub(super) use home::{BeforeItRuns, FailedCall};
+pub(super) use retry::Patience;
+
+/// The name that stands for home in a [`Moved`].
+pub(crate) const HOME: &str = "home";
+
+/// Maximum number of migrations in a process's history.
+const MOVES_KEPT: usize = 16;
+
+/// Progress callback for a migration. Returning an error aborts the migration.
+pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
+
+/// The reason for migrating a guest home.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Why<'a> {
+    /// The migration was explicitly requested.
+    Asked,
+    /// Its node is about to shut down.
+    Drained,
+    /// The guest made the named system call, which only works at home.
+    Call(&'a str),
+    /// The guest's job mostly waits for home. The given supervisor sends CPU-bound programs back to the node;
+    /// it is `None` if the job already has one.
+    Waits(Loss, Option<&'a Guardian>),
+}
+
+impl<'a> Why<'a> {
+    fn guardian(self, agent: &'a Agent) -> Option<(&'a Agent, &'a Guardian)> {
+        match self {
+            Self::Waits(_, guardian) => Some((agent, guardian?)),
+            _ => None,
+        }
+    }
+
+    /// Formats the reason as a suffix for the log message.
+    fn text(self) -> String {
+        match self {
+            Self::Asked | Self::Drained => String::new(),
+            Self::Call(call) => format!(": {call} is possible only there"),
+            Self::Waits(Loss { trips, time }, _) => {
+                format!(
+                    ": its job had waited for home {trips} times in {:.1} s",
+                    time.as_secs_f64()
+                )
+            }
+        }
+    }
+}
+
+/// Where a process is to go.
+pub(crate) enum Destination<'a, 'b> {
+    /// A place, its name as the user gave it, and the environment for ssh.
+    Node(&'a Place, &'a str, &'a [Vec<u8>]),
+    Home(Why<'a>, Option<&'a mut BeforeItRuns<'b>>),
+}
+
+impl Agent {
+    /// [Migrates](Self::migrate) a process to a node.
+    pub(crate) fn move_guest(
+        self: &Arc<Self>,
+        pid: u32,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+        how: (Patience, &mut Watcher<'_>),
+    ) -> Result<Moved, String> {
+        self.migrate(pid, Destination::Node(place, name, environment), false, how)
+    }
+
+    /// [Migrates](Self::migrate) a guest home.
+    pub(crate) fn bring_home(
+        self: &Arc<Self>,
+        pid: u32,
+        why: Why<'_>,
+        how: (Patience, &mut Watcher<'_>),
+    ) -> Result<Moved, String> {
+        self.migrate(pid, Destination::Home(why, None), false, how)
+    }
+
+    /// Moves a process and its group as soon as that is possible; with `force` also to a CPU that lacks features. The error
+    /// tells the user why the process is still where it was.
+    pub(crate) fn migrate(
+        self: &Arc<Self>,
+        pid: u32,
+        mut to: Destination<'_, '_>,
+        force: bool,
+        (patience, watcher): (Patience, &mut Watcher<'_>),
+    ) -> Result<Moved, String> {
+        let mut driver = Driver {
+            pid,
+            force,
+            patience,
+            watcher,
+            movers: &self.movers,
+        };
+        loop {
+            // A call cannot do without its move, so it waits for another one to end.
+            let reserved = self
+                .movers
+                .begin(pid, matches!(to, Destination::Home(Why::Call(_), _)));
+            let result = reserved.and_then(|_reserved| match &mut to {
+                Destination::Node(place, name, environment) => {
+                    self.drive_to_node(&mut driver, (*place, *name), environment)
+                }
+                Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
+            });
+            match result {
+                Ok(moved) => return Ok(moved),
+                Err(refusal) => driver.patience.wait(refusal, driver.watcher)?,
+            }
+        }
+    }
+
+    fn drive_to_node(
+        self: &Arc<Self>,
+        driver: &mut Driver<'_, '_>,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+    ) -> Result<Moved, Refusal> {
+        let (pid, found) = (driver.pid, self.find_guest(driver.pid));
+        if found.is_none() {
+            refuse_foreign(pid, self.supervisor_above(pid).is_some())?;
+        }
+        let session = self
+            .session(place, 0, name, environment, None)
+            .map_err(|error| error.to_string())?;
+        let mut target = Node::new(&session);
+        match found {
+            Some((_, source)) if Arc::ptr_eq(&source, &session) => {
+                Err(format!("process {pid} is already on {name}").into())
+            }
+            Some((deputy, source)) => {
+                driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
+            }
+            None => driver.run(
+                &mut Natives::new(self, &session, (place, name, environment)),
+                &mut target,
+            ),
+        }
+    }
+
+    fn drive_home(
+        &self,
+        driver: &mut Driver<'_, '_>,
+        why: Why<'_>,
+        hook: Option<&mut BeforeItRuns<'_>>,
+    ) -> Result<Moved, Refusal> {
+        let (deputy, source) =
+            self.find_guest(driver.pid)
+                .ok_or_else(|| match afield_home_sys::proc::start_of(driver.pid) {
+                    Some(_) => "it is at home",
+                    None => "there is no such process",
+                })?;
+        driver.run(
+            &mut Guests::new(&source, None, &deputy)?,
+            &mut Home::new(self, (&source, &deputy), why, hook),
+        )
+    }
+
+    fn find_guest(&self, pid: u32) -> Option<(Arc<DeputyEntry>, Arc<Session>)> {
+        self.sessions()
+            .into_iter()
+            .find_map(|session| Some((session.deputy(pid)?, session)))
+    }
+}
+
+impl DeputyEntry {
+    fn remember_move(&self, moved: &Moved) {
+        let (last, count) = &mut lock(&self.status).moves;
+        if last.len() >= MOVES_KEPT {
+            last.pop_front();
+        }
+        last.push_back(moved.clone());
+        *count += 1;
+    }
+}
+
+/// Flattens a node's RPC result into a value or a printable error.
+pub(crate) fn told<T>(node: &str, result: Result<Result<T, String>, CallError>) -> Result<T, String> {
+    match result {
+        Ok(result) => result.map_err(|why| presentable(&why)),
+        Err(error) => Err(format!("node {node}: {error}")),
+    }
+}
+
+/// Flattens a node's reply about a departing guest into a value or a printable `Refusal`.
+fn told_of_guest<T>(node: &str, result: Result<Result<T, Refusal>, CallError>) -> Result<T, Refusal> {
+    match result {
+        Ok(result) => result.map_err(|refusal| Refusal {
+            why: presentable(&refusal.why),
+            ..refusal
+        }),
+        Err(error) => Err(format!("node {node}: {error}").into()),
+    }
+}

@@ -1,0 +1,151 @@
+//! Describes a native process in the form in which nodes describe their guests.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use afield_deputy::run::LIMITS;
+use afield_deputy::run::descriptors::Inventory;
+use afield_export::files::rights::Rights;
+use afield_home_sys::process::limit_of;
+use afield_image::Image;
+use afield_link::migration::MovedGuest;
+use afield_link::sharing::SharedDescriptors;
+use afield_link::wire::{Descriptor, Inherited, Spawn};
+
+use super::open_files::Open;
+use crate::migration::removed::{as_path, is_alias};
+
+/// Maximum number of files that a process may open and leave open during the pre-copy. With more, it migrates
+/// by stop-and-copy.
+const OPENED_MEANWHILE: usize = 6;
+
+/// Placeholder for an arbitrary file held at home.
+const FILE: Inherited = Inherited::Handle {
+    handle: 0,
+    flags: 0,
+    stream: false,
+    offset: 0,
+    size: 0,
+    terminal: false,
+    device: false,
+};
+
+/// The image and the descriptors of a stopped process.
+pub(super) struct Captured {
+    pub(super) pid: u32,
+    pub(super) image: Image,
+    pub(super) open: Open,
+    pub(super) inventory: Inventory,
+    pub(super) carried: SharedDescriptors,
+}
+
+impl Captured {
+    /// Leaves what home's kernel keeps to the target. The deputy's handles are numbered from `handle_first`.
+    pub(super) fn describe(&self, handle_first: u64) -> Result<MovedGuest, String> {
+        let Self {
+            pid,
+            ref image,
+            ref open,
+            ref inventory,
+            ..
+        } = *self;
+        let status =
+            afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(|_| "it has ended")?;
+        let umask = status
+            .lines()
+            .find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
+        let mut descriptors = inventory.descriptors().to_vec();
+        for descriptor in &mut descriptors {
+            if let Inherited::Handle { handle, .. } = &mut descriptor.object {
+                *handle += handle_first;
+            }
+        }
+        descriptors.extend(open.recreated.iter().cloned());
+        descriptors.sort_unstable_by_key(|descriptor| descriptor.number);
+        let mut mapped = Vec::new();
+        for file in image.files.iter().filter(|file| !file.memory) {
+            let path = as_path(&file.path);
+            if !is_alias(path) && !fs::symlink_metadata(path).is_ok_and(|found| found.ino() == file.inode) {
+                return Err(format!(
+                    "it has mapped {}, which has been removed or replaced",
+                    path.display()
+                ));
+            }
+            mapped.push(Inherited::File {
+                node: 0,
+                path: file.path.clone(),
+                inode: file.inode,
+                flags: match file.writable {
+                    true => libc::O_RDWR as u32,
+                    false => libc::O_RDONLY as u32,
+                },
+                offset: 0,
+            });
+        }
+        let of_children = image
+            .dispositions
+            .iter()
+            .find(|disposition| i32::from(disposition.signal) == libc::SIGCHLD);
+        let mut guest = MovedGuest {
+            mailboxes: Vec::new(),
+            spawn: Spawn {
+                pid,
+                program: Vec::new(),
+                arguments: Vec::new(),
+                environment: Vec::new(),
+                directory: Vec::new(),
+                umask: umask.unwrap_or(0o022),
+                limits: (0..LIMITS).map(|resource| limit_of(pid, resource)).collect(),
+                ignored: 0,
+                blocked: 0,
+                ids: [0; 6],
+                ipc_owner: Rights::of(pid).is_some_and(|rights| rights.owns_ipc()),
+                childless: false,
+                clocks_ns: Default::default(),
+                cpus: Default::default(),
+                is_spread: afield_home_sys::proc::has_added_filter(pid),
+                devices: Some(Vec::new()),
+                descriptors,
+            },
+            closed_on_execve: open.closed_on_execve.clone(),
+            mapped,
+            sharers: Vec::new(),
+            // The deputy retains these files and their locks.
+            locked: Vec::new(),
+            of_children: of_children.map_or((false, 0), |disposition| {
+                (
+                    disposition.handler == libc::SIG_IGN as u64,
+                    disposition.flags as u32,
+                )
+            }),
+            // Home's kernel sends the parent-death signal to the deputy.
+            death_signal: false,
+            image: image.encode().map_err(|error| error.to_string())?,
+        };
+        self.carried.clone().add_to(&mut guest);
+        Ok(guest)
+    }
+
+    /// As [`describe`](Self::describe), but lists only the descriptors whose offset home keeps. The node builds them into the filter.
+    pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
+        let mut guest = self.describe(0)?;
+        if guest
+            .spawn
+            .descriptors
+            .iter()
+            .any(|open| matches!(open.object, Inherited::Memory(_)))
+        {
+            return Err("it has descriptors of shared memory".to_owned());
+        }
+        let taken: HashSet<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
+        let files = &mut guest.spawn.descriptors;
+        files.retain(|descriptor| matches!(descriptor.object, Inherited::Handle { stream: false, .. }));
+        // Reserve placeholders for the next descriptors that the process opens.
+        let next = (0..)
+            .filter(|number| !taken.contains(number))
+            .take(OPENED_MEANWHILE);
+        files.extend(next.map(|number| Descriptor { number, object: FILE }));
+        Ok(guest)
+    }
+}

@@ -1,0 +1,367 @@
+//! Home as the source of a move.
+//!
+//! Only when the node has all of a process does it execute afield in place of its program, by which it becomes its own
+//! deputy: same pid, parent, terminal, descriptors and children. Until then a failure simply lets it continue.
+
+mod describe;
+mod open_files;
+pub(super) mod process;
+mod sharing;
+
+use std::collections::HashMap;
+use std::fs;
+use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_deputy::run::descriptors::Inventory;
+use afield_deputy::run::stand_in::Order;
+use afield_home_sys::thread::lock;
+use afield_image::{Image, Pages, Tracking};
+use afield_link::frame::Kind;
+use afield_link::migration::{PIECE_BYTES_MAX, Refusal};
+use afield_link::wire::{DESCRIPTORS_MAX, HandleHeader, HandleOp, HandleReply};
+use afield_proto::channel::Incoming;
+use afield_proto::messages::FromDeputy;
+use afield_proto::place::Place;
+use afield_sharing::{Object, Survey, may_share};
+use afield_supervisor::parent;
+use zerocopy::IntoBytes;
+
+use self::describe::Captured;
+use self::open_files::Open;
+use self::process::{Process, refuse_foreign};
+use self::sharing::{SharedObjects, find_by_name};
+use super::driver::{Failure, Sink, Snapshot, Source};
+use super::group::all_pids;
+use super::removed::Aliases;
+use super::{HOME, stopped};
+use crate::Agent;
+use crate::placement::returning::Sent;
+use crate::process::deputies::DeputyEntry;
+use crate::session::requests::words_of;
+use crate::session::{Session, SessionError};
+use crate::stats::explain::Job;
+
+pub(super) struct Natives<'a> {
+    agent: &'a Arc<Agent>,
+    target: &'a Arc<Session>,
+    /// The target's place, its name, and the environment for ssh.
+    route: (&'a Place, &'a str, &'a [Vec<u8>]),
+    /// The most recent survey, until it becomes part of `shared`.
+    survey: Survey,
+    shared: Option<SharedObjects>,
+    aliases: Aliases,
+    tracking: Option<Tracking>,
+    stopped: HashMap<u32, Process>,
+    described: HashMap<u32, Member>,
+    pages: HashMap<u32, Pages>,
+}
+
+/// What a described process needs in order to become a deputy.
+struct Member {
+    deputy: Arc<DeputyEntry>,
+    image: Image,
+    closed_on_execve: Vec<u32>,
+    order: Order,
+}
+
+impl<'a> Natives<'a> {
+    pub(super) fn new(
+        agent: &'a Arc<Agent>,
+        target: &'a Arc<Session>,
+        route: (&'a Place, &'a str, &'a [Vec<u8>]),
+    ) -> Self {
+        Self {
+            agent,
+            target,
+            route,
+            survey: Survey::default(),
+            shared: None,
+            aliases: Aliases::new(target),
+            tracking: None,
+            stopped: HashMap::new(),
+            described: HashMap::new(),
+            pages: HashMap::new(),
+        }
+    }
+
+    /// Captures a stopped process and classifies its descriptors.
+    fn capture(&self, process: &Process, shared: &SharedObjects) -> Result<Captured, Refusal> {
+        let (pid, target) = (process.pid, self.target);
+        let mut image = process.held.image().map_err(|refusal| refusal.to_string())?;
+        shared.locate(&mut image);
+        self.aliases.carry_removed_code(pid, &mut image)?;
+        let carried = shared.descriptors(pid)?;
+        let open = Open::of(pid, &carried.descriptors, &mut image)?;
+        open.refuse_renumbering(|device, inode| target.files.inode_shown(device, inode))?;
+        let inventory =
+            Inventory::of_copies(&open.copies).map_err(|error| format!("its descriptors: {error}"))?;
+        if target.files.job_begins(pid) {
+            target.node.rights_differ().map_err(|error| error.to_string())?;
+        }
+        Ok(Captured {
+            pid,
+            image,
+            open,
+            inventory,
+            carried,
+        })
+    }
+
+    fn shared_objects(&mut self, order: &[u32]) -> Result<SharedObjects, String> {
+        match self.shared.take() {
+            Some(shared) => Ok(shared),
+            None => SharedObjects::new(
+                self.agent,
+                std::mem::take(&mut self.survey),
+                order.to_vec(),
+                &self.aliases,
+            ),
+        }
+    }
+
+    /// The job of a process: its parent's if that is a guest or about to be one, unless either has a supervisor.
+    fn job_of(&self, pid: u32) -> Arc<Job> {
+        let supervisor = self.agent.supervisor_above(pid);
+        let job = |parent| match self.described.get(&parent) {
+            Some(member) => Some(Arc::clone(&member.deputy.job_record)),
+            None => Some(Arc::clone(&self.agent.find_guest(parent)?.0.job_record)),
+        };
+        let parents = parent(pid)
+            .and_then(job)
+            .filter(|job| supervisor.is_none() && job.supervisor.is_none());
+        parents.unwrap_or_else(|| Job::new(pid, supervisor))
+    }
+
+    /// Restores the record of a process's earlier moves, and watches one that was spread for a reason to return.
+    fn follow(&self, deputy: &DeputyEntry) {
+        let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
+        lock(&deputy.status).moves = (last, count);
+        if deputy.job_record.supervisor.is_some() {
+            let sent = Sent {
+                job: Arc::clone(&deputy.job_record),
+                place: place.clone(),
+                name: name.to_owned(),
+                program: None,
+                environment: environment.to_vec(),
+                returns: count / 2,
+                guardian: None,
+            };
+            self.agent.follow(self.target, sent);
+        }
+    }
+}
+
+impl Source for Natives<'_> {
+    fn name(&self) -> &str {
+        HOME
+    }
+
+    fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal> {
+        let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
+        let (own, sessions) = (program(std::process::id()), self.agent.sessions());
+        let process = |pid: u32| {
+            let is_deputy = sessions.iter().any(|session| session.deputy(pid).is_some());
+            Some(afield_sharing::Process {
+                pid,
+                tid: pid as i32,
+                may_join: Some(program(pid)?) != own && !is_deputy,
+            })
+        };
+        let all: Vec<_> = all_pids()
+            .filter(|pid| *pid != std::process::id())
+            .filter_map(process)
+            .collect();
+        let joining = all
+            .iter()
+            .filter(|process| process.may_join && seeds.contains(&process.pid));
+        self.survey = Survey::take(&all, &joining.map(|process| process.pid).collect::<Vec<_>>());
+        if let Some(pid) = self.survey.outsider() {
+            return Err(format!(
+                "it shares a memfd with process {pid}, which runs on a node; move that process home first"
+            )
+            .into());
+        }
+        let is_named = |object: &&Object| object.is_posix() && find_by_name(object).is_some();
+        Ok((self.survey.members(), self.survey.objects().iter().any(is_named)))
+    }
+
+    fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal> {
+        let shared = self.shared_objects(&[pid])?;
+        let (process, begun) = (Process::stop(pid)?, Instant::now());
+        // The survey was taken while it ran, so what fails here may still work in the final stop.
+        let captured = self.capture(&process, &shared).map_err(|refusal| refusal.why)?;
+        let guest = captured.describe_for_precopy()?;
+        let leader = *process.held.threads.first().ok_or("it has ended")?;
+        let tracking = Tracking::begin(leader, &captured.image).map_err(|error| error.to_string())?;
+        self.pages
+            .insert(pid, self.tracking.insert(tracking).round().map_err(unread)?);
+        Ok((
+            Snapshot {
+                guest,
+                image: captured.image,
+            },
+            begun.elapsed(),
+        ))
+    }
+
+    fn stop(&mut self, pid: u32) -> Result<bool, Failure> {
+        refuse_foreign(pid, self.agent.supervisor_above(pid).is_some())?;
+        let process = Process::stop(pid)?;
+        afield_sharing::check_address_space(pid as i32, all_pids().map(|pid| (pid, pid as i32)))?;
+        if !self.stopped.is_empty() {
+            process.check_deputy()?;
+        }
+        self.stopped.insert(pid, process);
+        self.survey = Survey::default();
+        Ok(may_share(pid as i32))
+    }
+
+    fn describe(&mut self, pid: u32, order: &[u32]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
+        let shared = self.shared_objects(order)?;
+        let mut process = self.stopped.remove(&pid).ok_or("it is not stopped")?;
+        let mut captured = self.capture(&process, &shared)?;
+        let pages = match self.tracking.take() {
+            Some(tracking) => tracking.finish(&mut captured.image),
+            None => Pages::new(pid as i32, &captured.image),
+        };
+        let mut pages = pages.map_err(unread)?;
+        shared.assign_pages(pid, &captured.image, &mut pages);
+        let handle_first = self.target.new_handles(DESCRIPTORS_MAX as u64);
+        let guest = captured.describe(handle_first)?;
+        let Captured {
+            image,
+            open,
+            inventory,
+            ..
+        } = captured;
+        let channel = process.make_channel(&open.process)?;
+        let deputy = Arc::new(DeputyEntry::new(
+            pid,
+            self.job_of(pid),
+            None,
+            channel,
+            Incoming::default(),
+        ));
+        let (target, arguments) = (
+            self.target,
+            fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
+        );
+        deputy.hold();
+        lock(&deputy.status).command = words_of(&arguments);
+        let order = Order {
+            inventory,
+            handle_first,
+            name: image
+                .threads
+                .first()
+                .map_or_else(Vec::new, |thread| thread.name.clone()),
+            arguments,
+            runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
+        };
+        let member = Member {
+            deputy: Arc::clone(&deputy),
+            image: image.clone(),
+            closed_on_execve: open.closed_on_execve,
+            order,
+        };
+        self.described.insert(pid, member);
+        self.stopped.insert(pid, process);
+        self.pages.insert(pid, pages);
+        self.shared = Some(shared);
+        Ok((deputy, Snapshot { guest, image }))
+    }
+
+    fn hand_over(&mut self, pid: u32) -> Result<(), String> {
+        let member = self.described.get(&pid).ok_or("it is not stopped")?;
+        self.target.deputies.add_arriving(&member.deputy);
+        Ok(())
+    }
+
+    fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
+        let (mut pages, mut piece) = (self.pages.remove(&pid).ok_or("it is not stopped")?, Vec::new());
+        while pages.next(PIECE_BYTES_MAX, &mut piece).map_err(unread)? {
+            sink(&mut piece)?;
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, pid: u32) -> Result<(), String> {
+        let (target, member) = (
+            self.target,
+            self.described.remove(&pid).zip(self.stopped.get_mut(&pid)),
+        );
+        let (
+            Member {
+                deputy,
+                image,
+                closed_on_execve,
+                order,
+            },
+            process,
+        ) = member.ok_or("it is not stopped")?;
+        let (deputy, name) = (&deputy, order.name.clone());
+        {
+            let mut status = lock(&deputy.status);
+            status.started = true;
+            status.directory = target.files.end_start(deputy.pid);
+        }
+        let registered = target.register(deputy).map_err(|error| error.to_string())?;
+        if let Some(why) = registered {
+            return Err(target.gone(&why));
+        }
+        let news = process
+            .execute_deputy(&image, &closed_on_execve, order, deputy)
+            .inspect_err(|_| {
+                target.unregister(deputy.pid);
+            })?;
+        target.deputies.remove_arriving(deputy.pid);
+        // If the link is gone, the session ends and reports that.
+        for signal in news {
+            let _ = target.hear_message(deputy, 0, FromDeputy::Signal(signal), None);
+        }
+        if process.held.is_group_stopped {
+            stopped::start_deputy(target, deputy, &name);
+        }
+        self.follow(deputy);
+        Ok(())
+    }
+
+    fn resume(&mut self) {
+        self.target
+            .deputies
+            .retain_arriving(|pid| !self.stopped.contains_key(&pid));
+        *self = Self::new(self.agent, self.target, self.route);
+    }
+}
+
+fn unread(error: std::io::Error) -> String {
+    format!("reading its memory: {error}")
+}
+
+impl Session {
+    /// Answers an operation on a home object while the process that has it is still the program itself, at home: its deputy is to come. The node's kernel asks when an `epoll` instance is to
+    /// watch one, and again when the guest waits for that; until then it may take it for ready.
+    pub(crate) fn answer_for_home(
+        &self,
+        id: u64,
+        op: Option<HandleOp>,
+        header: &HandleHeader,
+    ) -> Result<(), SessionError> {
+        match op {
+            Some(HandleOp::Poll) => {
+                let head = HandleReply {
+                    result: (header.argument.get() as i64).into(),
+                    ready: 0.into(),
+                    notes: 0.into(),
+                    look: 0.into(),
+                };
+                Ok(self
+                    .writer
+                    .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
+            }
+            _ => self.fail_operation(id, libc::EIO),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Finds the other processes at home that have a pipe or an epoll instance open.
+
+use std::cell::OnceCell;
+use std::collections::HashSet;
+use std::io::ErrorKind;
+
+use afield_home_sys::process::thread_id;
+use afield_link::open_files::{Other, links, numbers_in};
+use afield_link::sys::compare::same_open_file;
+use afield_supervisor::parent;
+
+use super::EPOLL;
+
+/// Bounds a walk up the process tree, which can change meanwhile.
+const DEPTH_MAX: usize = 256;
+
+/// The descriptors of all processes but one. Reading them prolongs the pause, so it is done on first use.
+pub(super) struct Holders {
+    pid: u32,
+    /// The agent's copies of the process's descriptors.
+    copies: HashSet<u32>,
+    scan: OnceCell<Scan>,
+}
+
+#[derive(Default)]
+struct Scan {
+    pipes: HashSet<Vec<u8>>,
+    epolls: Vec<(Other, u32)>,
+    /// The descriptors of the parent or of a descendant cannot be read.
+    is_incomplete: bool,
+}
+
+impl Holders {
+    pub(super) fn new(pid: u32, copies: HashSet<u32>) -> Self {
+        Self {
+            pid,
+            copies,
+            scan: OnceCell::new(),
+        }
+    }
+
+    /// Whether another process may have an end of the pipe with this name.
+    pub(super) fn may_have_pipe(&self, link: &[u8]) -> bool {
+        self.scan().is_incomplete || self.scan().pipes.contains(link)
+    }
+
+    /// Another process that has the epoll instance behind a descriptor.
+    pub(super) fn of_epoll(&self, number: u32) -> Option<Other> {
+        let is_same =
+            |&&((_, tid), theirs): &&(Other, u32)| same_open_file((self.pid as i32, number), (tid, theirs));
+        self.scan().epolls.iter().find(is_same).map(|&(other, _)| other)
+    }
+
+    fn scan(&self) -> &Scan {
+        self.scan.get_or_init(|| {
+            let mut scan = Scan::default();
+            let mut seen = HashSet::from([self.pid]);
+            // The second pass finds children that have taken over a descriptor during the first.
+            for _ in 0..2 {
+                let pids = numbers_in("/proc");
+                scan.is_incomplete |= pids.is_err();
+                for pid in pids.into_iter().flatten().filter(|&pid| seen.insert(pid)) {
+                    self.add(&mut scan, pid);
+                }
+            }
+            scan
+        })
+    }
+
+    fn add(&self, scan: &mut Scan, pid: u32) {
+        // The agent keeps descriptors for guests, in a table that its first thread does not use.
+        let is_agent = pid == std::process::id();
+        let tid = if is_agent { thread_id() } else { pid as i32 };
+        match links(tid) {
+            Ok(links) => {
+                for (number, link) in links {
+                    if link == EPOLL && !is_agent {
+                        scan.epolls.push(((pid, tid), number));
+                    } else if link.starts_with(b"pipe:[") && !(is_agent && self.copies.contains(&number)) {
+                        scan.pipes.insert(link);
+                    }
+                }
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(_) => {
+                let mut ancestors = std::iter::successors(parent(pid), |&pid| parent(pid)).take(DEPTH_MAX);
+                scan.is_incomplete |= pid != 1 && parent(self.pid) == Some(pid)
+                    || ancestors.any(|ancestor| ancestor == self.pid);
+            }
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Classifies the descriptors of a native process that is about to move to a node.
+//!
+//! Most open files stay at home, with the deputy. Those that only work in the process itself (epoll instances, signalfds, its
+//! own files of `/proc`) are created again on the node, and so are its private pipes. Any other type refuses the move.
+
+mod holders;
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+
+use afield_abi::state::{Row, descriptors as rows};
+use afield_deputy::run::device_named;
+use afield_home_sys::stream::has_unread;
+use afield_image::{Binding, Image};
+use afield_link::migration::Refusal;
+use afield_link::open_files::{self, Info};
+use afield_link::promotion::{self, Kind, Making};
+use afield_link::recreate;
+use afield_link::sys::compare::same_open_file;
+use afield_link::sys::owner::{self, Owner};
+use afield_link::wire::{Descriptor, Inherited};
+use rustix::fs::FileType;
+use rustix::io::Errno;
+use rustix::net::AddressFamily;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use zerocopy::IntoBytes;
+
+use crate::migration::removed::leads_to;
+use holders::Holders;
+
+const EPOLL: &[u8] = b"anon_inode:[eventpoll]";
+const IO_URING: &[u8] = b"anon_inode:[io_uring]";
+const SIGNALFD: &[u8] = b"anon_inode:[signalfd]";
+
+/// Anonymous inodes that work through the deputy.
+const FORWARDED: [&[u8]; 5] = [
+    b"anon_inode:[eventfd]",
+    b"anon_inode:[timerfd]",
+    b"anon_inode:inotify",
+    b"anon_inode:[pidfd]",
+    b"pidfd:[",
+];
+
+/// File systems whose regular files need more than `read` and `write`: mqueue and secretmem.
+const SPECIAL_FILE_SYSTEMS: [u32; 2] = [0x1980_0202, 0x5345_434d];
+
+/// Entries of `/proc/PID` that would describe the deputy if they stayed open at home.
+const PROCESS_FILES: [&str; 19] = [
+    "auxv",
+    "clear_refs",
+    "cmdline",
+    "comm",
+    "environ",
+    "fd",
+    "fdinfo",
+    "io",
+    "map_files",
+    "maps",
+    "mem",
+    "numa_maps",
+    "pagemap",
+    "sched",
+    "schedstat",
+    "smaps",
+    "smaps_rollup",
+    "statm",
+    "task",
+];
+
+/// The default of `fs.pipe-max-size`. A node may be unable to create a larger pipe.
+const PIPE_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum total of pipe contents, which travel in the same frame as the image.
+const CONTENTS_BYTES_MAX: usize = 256 << 10;
+
+/// The descriptors of a stopped process.
+pub(super) struct Open {
+    /// A pidfd of the process.
+    pub(super) process: OwnedFd,
+    /// The descriptors that stay at home, with the agent's copies of them.
+    pub(super) copies: Vec<(RawFd, OwnedFd)>,
+    /// The descriptors that the node creates again.
+    pub(super) recreated: Vec<Descriptor>,
+    pub(super) closed_on_execve: Vec<u32>,
+}
+
+struct Entry {
+    number: u32,
+    link: Vec<u8>,
+    info: Info,
+    copy: OwnedFd,
+}
+
+/// Refuses a running process with an `io_uring` instance, whose kernel threads could not be stopped.
+pub(super) fn refuse_rings(pid: u32) -> Result<(), Refusal> {
+    let mut links = open_files::links(pid as i32).into_iter().flatten();
+    match links.find(|(_, link)| link == IO_URING) {
+        Some((number, link)) => Err(open_files::refuse(rows::IO_URING, number, &link)),
+        None => Ok(()),
+    }
+}
+
+impl Open {
+    /// Classifies the descriptors of a process, except those of `shared` memory, and adds their bindings to its image.
+    pub(super) fn of(pid: u32, shared: &[Descriptor], image: &mut Image) -> Result<Self, Refusal> {
+        let failed = |error: io::Error| format!("reading its descriptors: {error}");
+        let tid = pid as i32;
+        let process = Pid::from_raw(tid).ok_or("it has ended")?;
+        let process = pidfd_open(process, PidfdFlags::empty()).map_err(|errno| failed(errno.into()))?;
+        let pids = open_files::numbers_in("/proc").map_err(failed)?;
+        open_files::check_table(tid, pids.iter().map(|&other| (other, other as i32)))?;
+        let mut entries = Entry::all(tid, &process).map_err(failed)?;
+        entries.retain(|entry| !shared.iter().any(|open| open.number == entry.number));
+        let holders = Holders::new(
+            pid,
+            entries
+                .iter()
+                .map(|entry| entry.copy.as_raw_fd() as u32)
+                .collect(),
+        );
+        let numbers = |wanted: fn(&Entry) -> bool| -> Vec<u32> {
+            entries
+                .iter()
+                .filter(|entry| wanted(entry))
+                .map(|entry| entry.number)
+                .collect()
+        };
+        let signalfds = numbers(|entry| entry.link == SIGNALFD);
+        let closed_on_execve = numbers(|entry| entry.has_flag(libc::O_CLOEXEC));
+        let mut recreated = private_pipes(tid, &entries, &holders);
+        let mut copies = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let (number, flags) = (entry.number, entry.info.flags());
+            let original = recreated
+                .iter()
+                .find(|other| same_open_file((tid, other.number), (tid, number)));
+            let object = match original {
+                Some(original) if original.number == number => continue,
+                Some(original) => {
+                    let of = original.number;
+                    if original.object == Inherited::Proc {
+                        image.bindings.push(Binding::Duplicate { number, of, flags });
+                    }
+                    Some(Inherited::Same { number: of })
+                }
+                None if entry.link == EPOLL => {
+                    let watched =
+                        open_files::epoll_registrations((tid, number), || holders.of_epoll(number))?;
+                    image.bind_signal_watches(number, &watched, &signalfds);
+                    Some(Inherited::Watches { flags, watched })
+                }
+                None if entry.link == SIGNALFD => {
+                    let mask = entry.info.number("sigmask", 16);
+                    let mask = mask.ok_or_else(|| entry.refuse(rows::UNKNOWN))?;
+                    let making = making(Kind::Signals, [Some(&entry), None], mask);
+                    Some(Inherited::Own {
+                        object: number.into(),
+                        end: 0,
+                        making,
+                    })
+                }
+                None => entry.process_file(pid, image),
+            };
+            match object {
+                Some(object) => recreated.push(Descriptor { number, object }),
+                None => match entry.obstacle(tid).map_err(failed)? {
+                    Some(row) => return Err(entry.refuse(row)),
+                    None => copies.push((number as RawFd, entry.copy)),
+                },
+            }
+        }
+        Ok(Self {
+            process,
+            copies,
+            recreated,
+            closed_on_execve,
+        })
+    }
+
+    /// Refuses a process that may be walking a tree whose inodes the target shows under other numbers.
+    pub(super) fn refuse_renumbering(&self, shown: impl Fn(u64, u64) -> u64) -> Result<(), String> {
+        let is_renumbered = |(_, copy): &&(RawFd, OwnedFd)| {
+            rustix::fs::fstat(copy).is_ok_and(|file| {
+                FileType::from_raw_mode(file.st_mode).is_dir()
+                    && shown(file.st_dev, file.st_ino) != file.st_ino
+            })
+        };
+        self.copies.iter().find(is_renumbered).map_or(Ok(()), |(number, _)| {
+            Err(format!(
+                "its open directory (descriptor {number}) would change its device and inode numbers: the node does not mount \
+                 that file system separately, which needs Linux 6.2 and a mount point at home"
+            ))
+        })
+    }
+}
+
+impl Entry {
+    fn all(tid: i32, process: &OwnedFd) -> io::Result<Vec<Self>> {
+        let read = |(number, link)| {
+            Ok(Self {
+                number,
+                link,
+                info: Info::read(tid, number)?,
+                copy: pidfd_getfd(process, number as RawFd, PidfdGetfdFlags::empty())?,
+            })
+        };
+        open_files::links(tid)?.into_iter().map(read).collect()
+    }
+
+    fn has_flag(&self, flag: i32) -> bool {
+        self.info.flags() & flag as u32 != 0
+    }
+
+    fn refuse(&self, row: Row) -> Refusal {
+        open_files::refuse(row, self.number, &self.link)
+    }
+
+    /// How the node reopens the file, if it describes the process itself.
+    fn process_file(&self, pid: u32, image: &mut Image) -> Option<Inherited> {
+        let name = str::from_utf8(&self.link)
+            .ok()?
+            .strip_prefix(&format!("/proc/{pid}/"))?;
+        let (flags, offset) = (self.info.flags(), self.info.number("pos", 10)?);
+        // The node merges these two from its own kernel's text and home's.
+        if ["stat", "status"].contains(&name) {
+            return Some(Inherited::Path {
+                path: self.link.clone(),
+                flags,
+                offset: offset as i64,
+            });
+        }
+        let is_bound = PROCESS_FILES.contains(&name.split('/').next()?)
+            && image.bind_proc_file(self.number, name, flags, offset);
+        is_bound.then_some(Inherited::Proc)
+    }
+
+    /// The reason why a guest could not use the file as the process does now.
+    fn obstacle(&self, leader: i32) -> io::Result<Option<Row>> {
+        if self.has_flag(libc::O_PATH) {
+            return Ok(None);
+        }
+        let owner = Owner::of(self.copy.as_fd())?;
+        if owner.kind == owner::THREAD
+            && owner.id != leader
+            && std::fs::exists(format!("/proc/{leader}/task/{}", owner.id))?
+        {
+            return Ok(Some(rows::THREAD_OWNER));
+        }
+        if FORWARDED.iter().any(|name| self.link.starts_with(name)) {
+            return Ok(None);
+        }
+        let status = rustix::fs::fstat(&self.copy)?;
+        let is_lease = |kind| !["POSIX", "FLOCK", "OFDLCK"].contains(&kind);
+        let path = std::ffi::OsStr::from_bytes(&self.link).as_ref();
+        Ok(match FileType::from_raw_mode(status.st_mode) {
+            _ if self.link == IO_URING => Some(rows::IO_URING),
+            _ if self.link.starts_with(b"anon_inode:") => Some(rows::KERNEL_OBJECT),
+            _ if self.info.locks().any(is_lease) => Some(rows::LEASE),
+            FileType::Fifo | FileType::Socket => None,
+            FileType::RegularFile => {
+                let system = rustix::fs::fstatfs(&self.copy)?.f_type as u32;
+                SPECIAL_FILE_SYSTEMS.contains(&system).then_some(rows::UNKNOWN)
+            }
+            FileType::Directory if self.info.locks().next().is_some() => Some(rows::DIRECTORY_LOCK),
+            // `F_NOTIFY` leaves no other trace.
+            FileType::Directory if owner.id != 0 => Some(rows::DIRECTORY_NOTIFICATION),
+            FileType::Directory => (!leads_to(path, &self.copy)).then_some(rows::REMOVED_DIRECTORY),
+            FileType::CharacterDevice => {
+                let (major, minor) = (
+                    rustix::fs::major(status.st_rdev),
+                    rustix::fs::minor(status.st_rdev),
+                );
+                // A terminal that was hung up fails with `EIO`.
+                let is_known = major == 1 && device_named(minor).is_some()
+                    || matches!(rustix::termios::tcgetwinsize(&self.copy), Ok(_) | Err(Errno::IO));
+                (!is_known).then_some(rows::DEVICE)
+            }
+            FileType::BlockDevice => Some(rows::DEVICE),
+            _ => Some(rows::UNKNOWN),
+        })
+    }
+
+    /// Whether this is a socket through which descriptors may be in flight.
+    fn may_carry_descriptors(&self) -> bool {
+        rustix::net::sockopt::socket_domain(&self.copy) == Ok(AddressFamily::UNIX)
+            && (self.info.number("scm_fds", 10).is_some_and(|count| count > 0)
+                || has_unread(self.copy.as_fd()))
+    }
+}
+
+fn making(kind: Kind, ends: [Option<&Entry>; 2], value: u64) -> Vec<u8> {
+    let making = Making {
+        kind: (kind as u32).into(),
+        flags: ends.map(|end| end.map_or(0, |end| end.info.flags()).into()),
+        padding: 0.into(),
+        ends: ends.map(|end| u64::from(end.is_some()).into()),
+        value: value.into(),
+    };
+    making.as_bytes().to_vec()
+}
+
+/// Describes the first descriptor of each end of the pipes that only this process has. In case of doubt a pipe stays at home.
+fn private_pipes(tid: i32, entries: &[Entry], holders: &Holders) -> Vec<Descriptor> {
+    let mut pipes: Vec<&Entry> = entries
+        .iter()
+        .filter(|entry| entry.link.starts_with(b"pipe:["))
+        .collect();
+    if entries.iter().any(Entry::may_carry_descriptors) {
+        return Vec::new();
+    }
+    pipes.sort_by_key(|entry| &entry.link);
+    let mut budget = CONTENTS_BYTES_MAX;
+    let describe = |all: &[&Entry]| {
+        let end = |access| {
+            all.iter()
+                .copied()
+                .find(|entry| entry.info.flags() as i32 & libc::O_ACCMODE == access)
+        };
+        let ends = [end(libc::O_RDONLY)?, end(libc::O_WRONLY)?];
+        let is_plain = |entry: &&Entry| {
+            ends.iter()
+                .any(|end| same_open_file((tid, end.number), (tid, entry.number)))
+                && !entry.has_flag(libc::O_ASYNC)
+                && Owner::of(entry.copy.as_fd()).is_ok_and(|owner| (owner.id, owner.signal) == (0, 0))
+        };
+        if !all.iter().all(is_plain) || holders.may_have_pipe(&ends[0].link) {
+            return None;
+        }
+        let contents = recreate::peek_pipe(ends[0].copy.as_fd(), ends[1].has_flag(libc::O_DIRECT)).ok();
+        let contents = contents.filter(|contents| contents.capacity <= PIPE_BYTES_MAX)?;
+        let mut request = making(Kind::Pipe, ends.map(Some), contents.capacity as u64);
+        for piece in &contents.pieces {
+            promotion::encode_piece(&mut request, piece);
+        }
+        budget = budget.checked_sub(request.len())?;
+        let first = ends[0].number.min(ends[1].number);
+        Some([0, 1].map(|end: u8| {
+            let number = ends[usize::from(end)].number;
+            let making = if number == first {
+                std::mem::take(&mut request)
+            } else {
+                Vec::new()
+            };
+            Descriptor {
+                number,
+                object: Inherited::Own {
+                    object: first.into(),
+                    end,
+                    making,
+                },
+            }
+        }))
+    };
+    pipes
+        .chunk_by(|one, other| one.link == other.link)
+        .filter_map(describe)
+        .flatten()
+        .collect()
+}

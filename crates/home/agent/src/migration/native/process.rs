@@ -1,0 +1,197 @@
+//! A native process that the agent has stopped, and its replacement by a deputy.
+
+use std::os::fd::{OwnedFd, RawFd};
+use std::os::unix::ffi::OsStringExt;
+use std::{fs, io};
+
+use afield_abi::state::process as rows;
+use afield_deputy::run::stand_in::{self, Order};
+use afield_image::sys::{memory, ptrace};
+use afield_image::{Call, Caller, Held, Image, Injector, Program, check_confinement, replace};
+use afield_link::migration::Refusal;
+use afield_link::wire::plain_error;
+use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
+
+use super::open_files;
+use crate::process::deputies::DeputyEntry;
+
+/// Fails unless the process has the agent's namespaces and root and no seccomp filter. A `--spread` process
+/// may have its supervisor's filter.
+pub(crate) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
+    let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
+    let threads =
+        fs::read_dir(format!("/proc/{pid}/task")).map_err(|_| format!("there is no process {pid}"))?;
+    if afield_home_sys::proc::stat_field(pid, 3).as_deref() == Some("Z") && threads.count() > 1 {
+        return Err(rows::EXITED_MAIN_THREAD.refusal("").into());
+    }
+    let program = link(&pid.to_string(), "exe").map_err(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied => format!(
+            "it belongs to another user, has more privileges than you, or {}",
+            rows::NOT_DUMPABLE.refusal("")
+        ),
+        _ => "it has no program: it belongs to the kernel, or has ended".to_owned(),
+    })?;
+    if link("self", "exe").is_ok_and(|own| own == program) {
+        // `afield run` is about to start its program, or the program has just exited.
+        return Err(Refusal::temporary("it is afield itself"));
+    }
+    check_confinement(pid as i32, is_spread.into()).map_err(|refusal| refusal.to_string().into())
+}
+
+/// The path by which a process executes afield.
+fn deputy_program() -> Result<Vec<u8>, String> {
+    let own = fs::read_link("/proc/self/exe").map_err(|error| error.to_string())?;
+    Ok(match own.exists() {
+        true => own.into_os_string().into_vec(),
+        // The executable has been replaced since the agent started.
+        false => format!("/proc/{}/exe", std::process::id()).into_bytes(),
+    })
+}
+
+/// A process with all its threads stopped. It resumes when this is dropped.
+pub(super) struct Process {
+    pub(super) pid: u32,
+    pub(super) held: Held,
+    /// The process's descriptor number for its channel to the agent, once created.
+    channel: Option<RawFd>,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Some(number) = self.channel {
+            let close = |caller: &Caller, injector: &mut Injector| {
+                injector.call(caller, Call::new(libc::SYS_close, [number as u64]))
+            };
+            if let Err(error) = self.inject(close) {
+                tracing::debug!(self.pid, "closing a channel: {error}");
+            }
+        }
+        self.held.release();
+    }
+}
+
+impl Process {
+    pub(super) fn stop(pid: u32) -> Result<Self, String> {
+        open_files::refuse_rings(pid)?;
+        let held = Held::stop(pid as i32).map_err(|refusal| refusal.to_string())?;
+        Ok(Self {
+            pid,
+            held,
+            channel: None,
+        })
+    }
+
+    /// Injects system calls into the process's main thread.
+    fn inject<T>(
+        &self,
+        work: impl FnOnce(&Caller, &mut Injector) -> Result<T, afield_image::Error>,
+    ) -> Result<T, String> {
+        let tid = self.pid as i32;
+        let blocked = ptrace::blocked(tid).map_err(|error| error.to_string())?;
+        let injected = Caller::prepare(tid).and_then(|caller| {
+            let result = Injector::new(tid).and_then(|mut injector| work(&caller, &mut injector));
+            // Restoring the registers or signal mask fails only if the process has been killed.
+            let _ = ptrace::set_registers(tid, &caller.registers);
+            result
+        });
+        let _ = ptrace::set_blocked(tid, blocked);
+        injected.map_err(|error| error.to_string())
+    }
+
+    /// Checks that the process may execute afield. Once the first member of a group has done so, there is no way back for the others.
+    pub(super) fn check_deputy(&self) -> Result<(), String> {
+        let path = std::ffi::CString::new(deputy_program()?).map_err(|error| error.to_string())?;
+        let length = path.as_bytes_with_nul().len() as u64;
+        let result = self.inject(|caller, injector| {
+            let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+            let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
+            let map = Call::new(libc::SYS_mmap, [0, length, access, kind, u64::MAX, 0]);
+            let place = injector.must(caller, "memory for a path", map)?;
+            // If this fails, so does the check.
+            let _ = memory::write(caller.tid, place, path.as_bytes());
+            let arguments = [
+                libc::AT_FDCWD as u64,
+                place,
+                libc::X_OK as u64,
+                libc::AT_EACCESS as u64,
+            ];
+            let result = injector.call(caller, Call::new(libc::SYS_faccessat2, arguments));
+            injector.call(caller, Call::new(libc::SYS_munmap, [place, length]))?;
+            result
+        })?;
+        match result {
+            0 => Ok(()),
+            errno => Err(format!(
+                "it cannot execute {}: {}",
+                path.to_string_lossy(),
+                plain_error(-errno as i32)
+            )),
+        }
+    }
+
+    /// Creates a socket pair inside the process and returns the agent's end.
+    pub(super) fn make_channel(&mut self, process: &OwnedFd) -> Result<OwnedFd, String> {
+        const PAGE_BYTES: u64 = 4096;
+        let [ours, its] = self
+            .inject(|caller, injector| {
+                let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+                let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
+                let map = Call::new(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
+                let place = injector.must(caller, "memory for a channel", map)?;
+                let kind = (libc::SOCK_STREAM | libc::SOCK_CLOEXEC) as u64;
+                let pair = Call::new(libc::SYS_socketpair, [libc::AF_UNIX as u64, kind, 0, place]);
+                let made = injector.must(caller, "a channel to the agent", pair);
+                let mut numbers = [0; 8];
+                let read = memory::read(caller.tid, place, &mut numbers);
+                injector.call(caller, Call::new(libc::SYS_munmap, [place, PAGE_BYTES]))?;
+                made?;
+                let (one, other) = numbers.split_at(4);
+                let number = |bytes: &[u8]| bytes.first_chunk().copied().map_or(-1, i32::from_ne_bytes);
+                Ok(read.map(|()| [number(one), number(other)]))
+            })?
+            .map_err(|error| format!("a channel to the agent: {error}"))?;
+        self.channel = Some(its);
+        let copy = pidfd_getfd(process, ours, PidfdGetfdFlags::empty());
+        self.inject(|caller, injector| injector.call(caller, Call::new(libc::SYS_close, [ours as u64])))?;
+        copy.map_err(|errno| format!("a channel to the agent: {errno}"))
+    }
+
+    /// Makes the process execute afield as the deputy and resumes it. Returns the signals that arrived
+    /// meanwhile. On error, the process is unchanged.
+    pub(super) fn execute_deputy(
+        &mut self,
+        image: &Image,
+        closed_on_execve: &[u32],
+        order: Order,
+        deputy: &DeputyEntry,
+    ) -> Result<Vec<Vec<u8>>, String> {
+        let channel = self.channel.ok_or("it has no channel")?;
+        let mut kept: Vec<RawFd> = closed_on_execve.iter().map(|&number| number as RawFd).collect();
+        kept.push(channel);
+        let path = deputy_program()?;
+        let environment = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
+        let environment = environment
+            .split(|&byte| byte == 0)
+            .filter(|entry| !entry.is_empty());
+        let program = Program {
+            path,
+            arguments: vec![
+                b"afield".to_vec(),
+                stand_in::WORD.into(),
+                channel.to_string().into_bytes(),
+            ],
+            environment: environment.map(<[u8]>::to_vec).collect(),
+        };
+        let news =
+            replace(&self.held.threads, image, &kept, &program).map_err(|refusal| refusal.to_string())?;
+        self.channel = None;
+        // Block all signals: from now on they belong to the guest.
+        let _ = ptrace::set_blocked(self.pid as i32, u64::MAX);
+        let news = news.into_iter().map(|signal| signal.0).collect();
+        // If this fails, the deputy exits, and its guest with it.
+        let _ = deputy.tell_first(&order);
+        self.held.release();
+        self.held.threads.clear();
+        Ok(news)
+    }
+}

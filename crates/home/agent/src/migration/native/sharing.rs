@@ -1,0 +1,111 @@
+//! Shared memory of native processes that leave home.
+
+use std::collections::HashMap;
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::sync::Arc;
+
+use afield_image::{Image, Pages};
+use afield_link::migration::Refusal;
+use afield_link::sharing::{ObjectId, SharedDescriptors};
+use afield_sharing::{Object, Survey};
+
+use crate::Agent;
+use crate::migration::removed::{Aliases, as_path, directory_above, open_path};
+use crate::process::placeholders::has_unreceived_descriptors;
+use crate::session::Session;
+
+/// Finds a file by its path or by another link in its directory: `sem_open` maps a temporary name and then links the real one.
+pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
+    let (path, inode) = (as_path(&object.path), object.id.1);
+    if fs::symlink_metadata(path).is_ok_and(|found| found.ino() == inode) {
+        return open_path(path);
+    }
+    let mut entries = fs::read_dir(object.directory()?).ok()?.flatten();
+    open_path(entries.find(|entry| entry.ino() == inode)?.path())
+}
+
+/// The shared objects of a stopped group.
+pub(super) struct SharedObjects {
+    survey: Survey,
+    /// The members, in the order in which the target creates them.
+    order: Vec<u32>,
+    /// Where the target finds each file. `None`: only the group's mappings reach it, so it moves as memory.
+    paths: HashMap<ObjectId, Option<Vec<u8>>>,
+}
+
+impl SharedObjects {
+    pub(super) fn new(
+        agent: &Agent,
+        survey: Survey,
+        order: Vec<u32>,
+        aliases: &Aliases,
+    ) -> Result<Self, String> {
+        let mut paths = HashMap::new();
+        for object in survey.objects().into_iter().filter(|object| !object.is_memory) {
+            let find_open = || {
+                let ((_, device), inode) = (directory_above(as_path(&object.path))?, object.id.1);
+                let is_it =
+                    |file: &OwnedFd| rustix::fs::fstat(file).is_ok_and(|status| status.st_dev == device);
+                let of_guests = |session: &Arc<Session>| {
+                    session
+                        .files
+                        .find_in_use(device, session.files.inode_shown(device, inode))
+                };
+                let mut open = survey.open_files(object.id).filter_map(|file| {
+                    open_path(file.link())
+                        .filter(|opened| order.contains(&(file.tid as u32)) || is_it(opened))
+                });
+                open.next()
+                    .or_else(|| agent.sessions().iter().find_map(of_guests))
+            };
+            let path = find_by_name(object)
+                .or_else(find_open)
+                .map(|file| aliases.path_to(file));
+            paths.insert(
+                object.id,
+                path.transpose().map_err(|why| format!("it has mapped {why}"))?,
+            );
+        }
+        Ok(Self { survey, order, paths })
+    }
+
+    /// Replaces the paths of shared files in a member's image.
+    pub(super) fn locate(&self, image: &mut Image) {
+        for file in &mut image.files {
+            match self.paths.get(&(file.device, file.inode)) {
+                Some(Some(path)) => (file.path, file.deleted) = (path.clone(), false),
+                Some(None) => file.memory = true,
+                None => {}
+            }
+        }
+    }
+
+    /// A member's descriptors of shared objects.
+    pub(super) fn descriptors(&self, pid: u32) -> Result<SharedDescriptors, Refusal> {
+        let is_copied = |object: &&Object| {
+            object.path.starts_with(b"/memfd:") || self.paths.get(&object.id) == Some(&None)
+        };
+        // A descriptor in flight would still refer to the original.
+        if self.survey.objects().iter().any(is_copied) && has_unreceived_descriptors(pid) {
+            return Err(Refusal::temporary(
+                "descriptors that may refer to its shared memory are queued in one of its sockets",
+            ));
+        }
+        self.survey
+            .describe((pid, &self.order), &self.survey.carried(pid), |file| {
+                let path = self.paths.get(&file.object.id).cloned().flatten();
+                Ok((
+                    0,
+                    path.ok_or_else(|| {
+                        format!("the file of its descriptor {} cannot be found", file.number)
+                    })?,
+                ))
+            })
+    }
+
+    pub(super) fn assign_pages(&self, pid: u32, image: &Image, pages: &mut Pages) {
+        self.survey.assign_pages((pid, &self.order), image, pages);
+    }
+}

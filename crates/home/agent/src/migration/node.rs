@@ -1,0 +1,154 @@
+//! A node as the target of a move.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+
+use afield_abi::arch::native::cpu::Cpu;
+use afield_image::Privileges;
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::wire::plain_error;
+use rustix::fs::{CWD, Mode, OFlags};
+
+use super::driver::{Failure, Sink, Snapshot, Target};
+use super::memory::Places;
+use super::removed::leads_to;
+use super::told;
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+const NO_PATH: &str = "no path leads to its working directory";
+
+pub(super) struct Node<'a> {
+    session: &'a Arc<Session>,
+    /// The processes that the node has been asked to create, and that do not run yet.
+    copies: Vec<u32>,
+}
+
+impl<'a> Node<'a> {
+    pub(super) fn new(session: &'a Arc<Session>) -> Self {
+        Self {
+            session,
+            copies: Vec::new(),
+        }
+    }
+
+    /// Fills in what home's kernel keeps for a native process and a deputy alike. Returns the working directory if no path leads there.
+    fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, String> {
+        let pid = guest.spawn.pid;
+        self.session.tell_of_mounts().map_err(|error| error.to_string())?;
+        let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
+        let status =
+            afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(failed("its status"))?;
+        for (name, ids) in [("Uid:", 0..3), ("Gid:", 3..6)] {
+            let line = status.lines().find_map(|line| line.strip_prefix(name));
+            let words = line.unwrap_or_default().split_whitespace();
+            for (id, word) in guest.spawn.ids[ids].iter_mut().zip(words) {
+                *id = word.parse().map_err(|_| "its ids cannot be read")?;
+            }
+        }
+        let place = format!("/proc/{pid}/cwd");
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = rustix::fs::openat(CWD, place.as_str(), flags, Mode::empty());
+        let directory = directory.map_err(|errno| format!("its working directory: {errno}"))?;
+        let path = std::fs::read_link(&place).map_err(failed("its working directory"))?;
+        let there = leads_to(&path, &directory);
+        guest.spawn.directory = without_mark(path.into_os_string().into_vec());
+        guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
+        guest.spawn.cpus = afield_image::affinity::restriction(pid as i32);
+        Ok((!there).then_some(directory))
+    }
+}
+
+impl Target for Node<'_> {
+    fn name(&self) -> &str {
+        &self.session.name
+    }
+
+    fn cpu(&self) -> Cpu {
+        self.session.welcome.cpu
+    }
+
+    fn prepare(&mut self, Snapshot { mut guest, .. }: Snapshot) -> Result<(), String> {
+        if self.fill_in(&mut guest)?.is_some() {
+            return Err(NO_PATH.to_owned());
+        }
+        self.copies.push(guest.spawn.pid);
+        told(self.name(), self.session.node.prepare(guest))
+    }
+
+    fn create(
+        &mut self,
+        deputy: &Arc<DeputyEntry>,
+        Snapshot { mut guest, .. }: Snapshot,
+    ) -> Result<(), Failure> {
+        let (session, directory) = (self.session, self.fill_in(&mut guest)?);
+        if self.copies.contains(&deputy.pid) {
+            return match directory {
+                None => told(&session.name, session.node.renew(guest)).map_err(Failure::Changed),
+                Some(_) => Err(Failure::Changed(NO_PATH.to_owned())),
+            };
+        }
+        self.copies.push(deputy.pid);
+        if let Some(directory) = directory {
+            let begun = session
+                .files
+                .begin_start(deputy.pid, directory, &guest.spawn.directory);
+            begun.map_err(|errno| format!("its working directory: {}", plain_error(errno)))?;
+        }
+        Ok(told(&session.name, session.node.arrive(guest))?)
+    }
+
+    fn write(
+        &mut self,
+        pid: u32,
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut places = Places::new(self.session, pid);
+        read(&mut |piece| places.put(piece))?;
+        places.finish()
+    }
+
+    fn complete(&mut self, pid: u32) -> Result<(), Refusal> {
+        Ok(told(self.name(), self.session.node.complete(pid))?)
+    }
+
+    fn run(&mut self, pids: &[u32]) {
+        self.copies.retain(|pid| !pids.contains(pid));
+        for &pid in pids {
+            self.session.adopt_privileges(pid);
+            // If the link is gone, the session ends and reports that.
+            let _ = self.session.node.run(pid);
+        }
+    }
+
+    fn discard(&mut self) {
+        for pid in self.copies.drain(..) {
+            self.session.files.end_start(pid);
+            // If the link is gone, so is the copy.
+            let _ = self.session.node.kill(pid);
+        }
+    }
+}
+
+impl Session {
+    /// Has the file service honor the credentials of a process that has arrived, as if it had changed them here.
+    fn adopt_privileges(&self, pid: u32) {
+        let of = |pid: u32| Privileges::of(pid as i32).ok();
+        if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {
+            self.files.mix();
+            self.files.rights_changed(pid);
+            // If the link is gone, the session ends and reports that.
+            let _ = self.node.rights_differ();
+        }
+    }
+}
+
+/// Strips the ` (deleted)` suffix that the kernel appends to the path of an unlinked file.
+fn without_mark(mut path: Vec<u8>) -> Vec<u8> {
+    const MARK: &[u8] = b" (deleted)";
+    if path.ends_with(MARK) {
+        path.truncate(path.len() - MARK.len());
+    }
+    path
+}

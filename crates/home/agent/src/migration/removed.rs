@@ -1,0 +1,141 @@
+//! Files that a moving process uses although their path no longer leads to them.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use afield_home_sys::thread::lock;
+use afield_image::Image;
+use afield_link::sharing::ALIAS_PREFIX;
+use rustix::fs::{Mode, OFlags};
+
+use crate::session::Session;
+
+pub(super) fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+pub(super) fn open_path(path: impl AsRef<Path>) -> Option<OwnedFd> {
+    rustix::fs::open(path.as_ref(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
+}
+
+/// Returns whether `path` names the open `file`, without following a final symlink.
+pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
+    let (Ok(found), Ok(open)) = (rustix::fs::lstat(path), rustix::fs::fstat(file)) else {
+        return false;
+    };
+    (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
+}
+
+/// The nearest directory above a path that still exists, and its device number.
+pub(super) fn directory_above(path: &Path) -> Option<(&Path, u64)> {
+    let status = |path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir);
+    path.ancestors()
+        .skip(1)
+        .find_map(|path| Some((path, status(path)?.dev())))
+}
+
+pub(super) fn has_name(file: &OwnedFd) -> bool {
+    rustix::fs::fstat(file).is_ok_and(|status| status.st_nlink > 0)
+}
+
+/// Whether a path was made by [`Aliases::path_to`].
+pub(super) fn is_alias(path: &Path) -> bool {
+    path.file_name()
+        .is_some_and(|name| name.as_bytes().starts_with(ALIAS_PREFIX.as_bytes()))
+}
+
+impl Session {
+    /// An `O_PATH` descriptor for the fields of a guest's `Inherited::File`. The error is a noun phrase.
+    pub(super) fn guests_file(&self, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
+        let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
+        let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
+        match node {
+            0 => self.mapped_file(path, inode).ok_or_else(removed),
+            node => self.files.path_descriptor(node).map_err(failed),
+        }
+    }
+
+    /// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
+    pub(super) fn mapped_file(&self, path: &[u8], inode: u64) -> Option<OwnedFd> {
+        let is_it = |file: &OwnedFd| {
+            rustix::fs::fstat(file)
+                .is_ok_and(|status| self.files.inode_shown(status.st_dev, status.st_ino) == inode)
+        };
+        let by_number = || self.files.find_in_use(directory_above(as_path(path))?.1, inode);
+        open_path(as_path(path)).filter(is_it).or_else(by_number)
+    }
+}
+
+/// The temporary names of one move in its target's file service. Dropping this removes them.
+pub(super) struct Aliases {
+    target: Arc<Session>,
+    ids: Mutex<Vec<u64>>,
+}
+
+impl Aliases {
+    pub(super) fn new(target: &Arc<Session>) -> Self {
+        Self {
+            target: Arc::clone(target),
+            ids: Mutex::default(),
+        }
+    }
+
+    /// Makes the removed executable and libraries of a stopped process at home available to the target.
+    pub(super) fn carry_removed_code(&self, pid: u32, image: &mut Image) -> Result<(), String> {
+        if let Some(file) = image
+            .files
+            .get_mut(image.executable as usize)
+            .filter(|file| file.deleted && !file.memory)
+        {
+            let executable = open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?;
+            file.path = self
+                .path_to(executable)
+                .map_err(|why| format!("it executes {why}"))?;
+        }
+        image
+            .copy_removed_files(pid as i32)
+            .map_err(|error| error.to_string())
+    }
+
+    /// The inode number that the target has to find for a file. It differs from home's on a file system that has no
+    /// mount there. A directory must keep its number, because programs that walk trees compare it.
+    pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
+        let status = rustix::fs::fstat(file)?;
+        Ok(match status.st_mode & libc::S_IFMT {
+            libc::S_IFDIR => status.st_ino,
+            _ => self.target.files.inode_shown(status.st_dev, status.st_ino),
+        })
+    }
+
+    /// A path by which the target can open a file: its own, or else an alias.
+    pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, String> {
+        let mut path =
+            fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+        if !leads_to(&path, &file) {
+            let nameless = || format!("{}, which has been unlinked", path.display());
+            let is_regular =
+                rustix::fs::fstat(&file).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFREG);
+            // In its own file system, so that the node has one inode for the alias and for any other name of the file.
+            let (directory, _) = directory_above(&path)
+                .filter(|_| is_regular)
+                .ok_or_else(nameless)?;
+            let id = self.target.files.add_alias(file).map_err(|_| nameless())?;
+            lock(&self.ids).push(id);
+            path = directory.join(format!("{ALIAS_PREFIX}{id}"));
+        }
+        Ok(path.into_os_string().into_vec())
+    }
+}
+
+impl Drop for Aliases {
+    fn drop(&mut self) {
+        for id in lock(&self.ids).drain(..) {
+            self.target.files.remove_alias(id);
+        }
+    }
+}

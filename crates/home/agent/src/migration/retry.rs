@@ -1,0 +1,106 @@
+//! Retries the migration of a process that is temporarily unable to move, for example during `fork` or
+//! `execve`. The process keeps running meanwhile.
+
+use std::time::{Duration, Instant};
+
+use afield_link::migration::Refusal;
+use afield_proto::reports::Progress;
+
+use super::Watcher;
+
+/// Retry time limit for a migration that the user requested.
+const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Retry time limit per process when migrating several.
+const TIME_EACH: Duration = Duration::from_secs(5);
+
+/// Delay before the first retry. It doubles with each attempt.
+const PAUSE_FIRST: Duration = Duration::from_millis(5);
+
+/// Maximum delay between attempts.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Deadline and exponential backoff for retrying a migration.
+#[derive(Debug)]
+pub(crate) struct Patience {
+    time: Duration,
+    until: Instant,
+    pause: Duration,
+}
+
+impl Patience {
+    fn new(time: Duration) -> Self {
+        Self {
+            time,
+            until: Instant::now() + time,
+            pause: PAUSE_FIRST,
+        }
+    }
+
+    /// For one process.
+    pub(crate) fn for_one() -> Self {
+        Self::new(TIME_MAX)
+    }
+
+    /// For one of many.
+    pub(crate) fn for_each() -> Self {
+        Self::new(TIME_EACH)
+    }
+
+    /// Tries once.
+    pub(crate) fn none() -> Self {
+        Self::new(Duration::ZERO)
+    }
+
+    /// Whether this try is the last one.
+    pub(crate) fn is_over(&self) -> bool {
+        self.time.is_zero() || Instant::now() >= self.until
+    }
+
+    /// Sleeps before the next attempt. Fails if the refusal is permanent, the deadline has passed or
+    /// `watcher` aborts the migration.
+    pub(crate) fn wait(&mut self, refusal: Refusal, watcher: &mut Watcher<'_>) -> Result<(), Refusal> {
+        if !refusal.is_temporary || self.time.is_zero() {
+            return Err(refusal);
+        }
+        if Instant::now() >= self.until {
+            let seconds = self.time.as_secs();
+            return Err(format!("gave up after {seconds} s: {}", refusal.why).into());
+        }
+        watcher(Progress::Waiting(refusal.why))?;
+        std::thread::sleep(self.pause);
+        self.pause = (2 * self.pause).min(PAUSE_MAX);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_passes_is_waited_for() {
+        let mut told = 0;
+        let mut watcher = |_| {
+            told += 1;
+            Ok(())
+        };
+        let busy = || Refusal::temporary("busy");
+        let mut patience = Patience::for_one();
+        assert_eq!(patience.wait(busy(), &mut watcher), Ok(()));
+        let lasting = Refusal::new("never");
+        assert_eq!(patience.wait(lasting.clone(), &mut watcher), Err(lasting));
+        assert_eq!(Patience::none().wait(busy(), &mut watcher), Err(busy()));
+        assert_eq!(told, 1);
+        let mut over = Patience {
+            until: Instant::now(),
+            ..patience
+        };
+        let refusal = over.wait(busy(), &mut |_| Ok(())).unwrap_err();
+        assert_eq!(refusal.why, "gave up after 30 s: busy");
+        assert!(!refusal.is_temporary);
+        let has_left = || Err("gone".to_owned());
+        let refusal = Patience::for_one().wait(busy(), &mut |_| has_left());
+        assert_eq!(refusal, Err("gone".into()));
+    }
+}

@@ -1,0 +1,102 @@
+//! Statistics of processes that have migrated home, for `afield explain`.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Mutex;
+
+use afield_home_sys::proc::start_of;
+use afield_home_sys::thread::lock;
+use afield_proto::reports::{Explained, Moved};
+
+/// Maximum number of returned processes remembered.
+const PROCESSES_MAX: usize = 256;
+
+/// The processes that have migrated home and run there, by pid.
+#[derive(Debug, Default)]
+pub struct Returned(Mutex<HashMap<u32, Process>>);
+
+#[derive(Debug)]
+struct Process {
+    /// The process's start time, used to detect pid reuse.
+    started: Option<u64>,
+    explained: Explained,
+    /// The migration home is still in progress.
+    is_expected: bool,
+}
+
+impl Process {
+    /// Returns whether `pid` still refers to this process.
+    fn is_there(&self, pid: u32) -> bool {
+        self.started.is_some() && self.started == start_of(pid)
+    }
+}
+
+impl Returned {
+    /// Registers processes that are about to migrate home, before their session forgets them. Dropping the
+    /// result removes those that have not arrived.
+    pub fn expect(&self, coming: &[Option<Explained>]) -> Expected<'_> {
+        let coming = coming.iter().flatten();
+        let pids = coming.clone().map(|explained| explained.pid).collect();
+        coming.cloned().for_each(|explained| self.insert(explained, true));
+        Expected { returned: self, pids }
+    }
+
+    /// Records a process that now runs at home.
+    pub fn add(&self, explained: Explained) {
+        self.insert(explained, false);
+    }
+
+    fn insert(&self, explained: Explained, is_expected: bool) {
+        let mut all = lock(&self.0);
+        if all.len() >= PROCESSES_MAX {
+            all.retain(|pid, process| process.is_there(*pid));
+        }
+        if all.len() < PROCESSES_MAX {
+            let started = start_of(explained.pid);
+            let process = Process {
+                started,
+                explained,
+                is_expected,
+            };
+            all.insert(process.explained.pid, process);
+        }
+    }
+
+    /// Returns the statistics of a process that is still running at home.
+    pub fn explain(&self, pid: u32) -> Option<Explained> {
+        let all = lock(&self.0);
+        let process = all.get(&pid).filter(|process| process.is_there(pid))?;
+        Some(process.explained.clone())
+    }
+
+    /// Returns the pids of all recorded processes that still exist.
+    pub fn pids(&self) -> Vec<u32> {
+        let all = lock(&self.0);
+        let there = all.iter().filter(|(pid, process)| process.is_there(**pid));
+        there.map(|(pid, _)| *pid).collect()
+    }
+
+    /// Removes a process that migrates to a node again. Returns its recent migrations, oldest first, and
+    /// their total number.
+    pub fn take(&self, pid: u32) -> (VecDeque<Moved>, u32) {
+        let known = self.explain(pid);
+        lock(&self.0).remove(&pid);
+        known.map_or_else(Default::default, |explained| {
+            let (count, last) = explained.moves;
+            (last.into(), count)
+        })
+    }
+}
+
+/// Guard for the entries of processes that are about to migrate home.
+#[derive(Debug)]
+pub struct Expected<'a> {
+    returned: &'a Returned,
+    pids: Vec<u32>,
+}
+
+impl Drop for Expected<'_> {
+    fn drop(&mut self) {
+        let mut all = lock(&self.returned.0);
+        all.retain(|pid, process| !process.is_expected || !self.pids.contains(pid));
+    }
+}

@@ -1,0 +1,155 @@
+//! Moves of stopped processes (Ctrl-Z, `SIGSTOP`).
+//!
+//! A move needs the deputy's help, but `SIGCONT` would be visible to the parent and could race with the user's own. A
+//! tracer can run a process without ending its group stop, and the kernel stops the process again on detach unless a
+//! `SIGCONT` has arrived in between. So the agent traces the deputy for the duration of the move.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use afield_abi::state::process as rows;
+use afield_home_sys::proc;
+use afield_home_sys::thread::lock;
+use afield_image::Held;
+use afield_image::sys::ptrace::{self, Resume};
+use afield_link::migration::Refusal;
+
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The longest wait for a deputy to change its state.
+const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The thread that runs a stopped deputy. It detaches when the sender is dropped.
+#[derive(Debug)]
+pub struct Runner(Sender<()>, JoinHandle<()>);
+
+/// Lets a deputy work until this is dropped, even if it is stopped. Its guest stays held.
+pub(super) struct Awake(Arc<DeputyEntry>);
+
+impl Awake {
+    /// `None` if the deputy runs already.
+    pub(super) fn new(session: &Session, deputy: &Arc<DeputyEntry>) -> Result<Option<Self>, Refusal> {
+        let pid = deputy.pid;
+        if !proc::is_stopped(pid) || std::mem::replace(&mut lock(&deputy.status).runs_while_stopped, true) {
+            return Ok(None);
+        }
+        let awake = Self(Arc::clone(deputy));
+        lock(&deputy.status).held = true;
+        session.node.hold(pid).map_err(|error| error.to_string())?;
+        let ((keep, kept), (report, attached)) = (channel(), channel());
+        let trace = move || match Held::stop(pid as i32) {
+            Ok(held) => {
+                drop(report);
+                run(pid, &held, &kept);
+            }
+            Err(error) => drop(report.send(error)),
+        };
+        let thread = std::thread::Builder::new().spawn(trace)?;
+        lock(&deputy.status).runner = Some(Runner(keep, thread));
+        if let Ok(error) = attached.recv() {
+            return Err(rows::STOPPED.refusal(error).into());
+        }
+        // A deputy that stopped itself now reports that it runs again, which must not release the guest later.
+        wait_until(|| !lock(&deputy.status).stopping);
+        Ok(Some(awake))
+    }
+}
+
+impl Drop for Awake {
+    fn drop(&mut self) {
+        detach(&self.0);
+        lock(&self.0.status).runs_while_stopped = false;
+    }
+}
+
+/// Lets a deputy return to its stop, so that another thread can trace it.
+pub(super) fn detach(deputy: &DeputyEntry) {
+    let runner = lock(&deputy.status).runner.take();
+    if let Some(Runner(keep, thread)) = runner {
+        drop(keep);
+        let _ = thread.join();
+        await_settled(deputy.pid);
+    }
+}
+
+/// Refuses for the moment if a deputy has stopped since its move began.
+pub(super) fn check_awake(deputy: &DeputyEntry) -> Result<(), Refusal> {
+    let status = lock(&deputy.status);
+    match status.stopping || !status.runs_while_stopped && proc::is_stopped(deputy.pid) {
+        true => Err(Refusal::temporary("it is stopping")),
+        false => Ok(()),
+    }
+}
+
+/// Holds the guest of a stopped process that has just executed its deputy, and lets the deputy assume the program's name.
+pub(super) fn start_deputy(session: &Session, deputy: &Arc<DeputyEntry>, name: &[u8]) {
+    await_settled(deputy.pid);
+    if let Ok(_awake) = Awake::new(session, deputy) {
+        let shown = || proc::bytes(&format!("{}/comm", deputy.pid)).ok();
+        wait_until(|| shown().is_none_or(|shown| shown.strip_suffix(b"\n") == Some(name)));
+    }
+}
+
+/// Waits until a process that was just detached has stopped again, or sleeps because it was continued.
+fn await_settled(pid: u32) {
+    wait_until(|| !matches!(proc::stat_field(pid, 3).as_deref(), Some("R" | "D" | "t")));
+}
+
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + WAIT_TIME_MAX;
+    while !condition() && Instant::now() < deadline {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Resumes the deputy's threads from every stop until `kept` is disconnected, and then detaches from them.
+fn run(pid: u32, held: &Held, kept: &Receiver<()>) {
+    let mut traced: HashSet<i32> = held.threads.iter().map(|thread| thread.outer).collect();
+    // A ptrace request fails only for a thread that was killed, whose exit is reported next.
+    for &tid in &traced {
+        let _ = ptrace::resume(tid, Resume::Run, 0);
+    }
+    let mut deadline = None;
+    // After the deadline the exit of this thread detaches the rest.
+    while !traced.is_empty() && deadline.is_none_or(|deadline| Instant::now() < deadline) {
+        if deadline.is_some() {
+            std::thread::sleep(POLL_INTERVAL);
+        } else if kept.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
+            deadline = Some(Instant::now() + WAIT_TIME_MAX);
+            for &tid in &traced {
+                let _ = ptrace::interrupt(tid);
+            }
+        }
+        let mut created = Vec::new();
+        traced.retain(|&tid| {
+            let status = match ptrace::look(tid) {
+                Ok(Some(status)) if libc::WIFSTOPPED(status) => status,
+                other => return matches!(other, Ok(None)),
+            };
+            let event = status >> 16;
+            if [
+                libc::PTRACE_EVENT_CLONE,
+                libc::PTRACE_EVENT_FORK,
+                libc::PTRACE_EVENT_VFORK,
+            ]
+            .contains(&event)
+            {
+                created.extend(ptrace::event_message(tid).map(|child| child as i32));
+            }
+            let signal = if event == 0 { libc::WSTOPSIG(status) } else { 0 };
+            // Child processes are not part of the group stop.
+            if deadline.is_some() || !Path::new(&format!("/proc/{pid}/task/{tid}")).exists() {
+                return ptrace::detach(tid, signal).is_err();
+            }
+            let _ = ptrace::resume(tid, Resume::Run, signal);
+            true
+        });
+        traced.extend(created);
+    }
+}

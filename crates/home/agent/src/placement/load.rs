@@ -1,0 +1,106 @@
+//! Queries the state of nodes in parallel, with a time limit.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use afield_proto::place::Place;
+use afield_proto::reports::{NodeState, Platform};
+use afield_proto::text::without_numbers;
+
+use crate::Agent;
+use crate::listener::STACK_BYTES;
+use crate::session::Session;
+
+/// Maximum number of nodes queried concurrently.
+const AT_A_TIME: usize = 64;
+
+impl Agent {
+    /// Queries the given nodes, opening sessions as needed. A node that does not reply within `time_max` is
+    /// reported as unreachable.
+    pub(crate) fn ask_nodes(
+        self: &Arc<Self>,
+        nodes: Vec<(Place, String)>,
+        environment: Vec<Vec<u8>>,
+        time_max: Duration,
+    ) -> Vec<NodeState> {
+        let deadline = Instant::now() + time_max;
+        let mut states: Vec<NodeState> = nodes
+            .iter()
+            .map(|(_, name)| NodeState {
+                node: name.clone(),
+                load: Err(format!("no answer within {} s", time_max.as_secs_f32())),
+                round_trip: None,
+                commands: Vec::new(),
+                uses: Vec::new(),
+                platform: None,
+            })
+            .collect();
+        let count = nodes.len();
+        let work = Arc::new((nodes, environment, AtomicUsize::new(0)));
+        let (said, heard) = mpsc::channel();
+        for _ in 0..count.min(AT_A_TIME) {
+            let (agent, work, said) = (Arc::clone(self), Arc::clone(&work), said.clone());
+            let ask = move || {
+                let (nodes, environment, next) = &*work;
+                // Results after the deadline would be discarded.
+                while Instant::now() < deadline
+                    && let index = next.fetch_add(1, Ordering::Relaxed)
+                    && let Some((place, name)) = nodes.get(index)
+                {
+                    let _ = said.send((index, agent.ask_node(place, name, environment)));
+                }
+            };
+            // If spawning fails, the other threads do the work more slowly.
+            let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(ask);
+        }
+        drop(said);
+        while let Ok((index, state)) = heard.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
+            states[index] = state;
+        }
+        states
+    }
+
+    fn ask_node(self: &Arc<Self>, place: &Place, name: &str, environment: &[Vec<u8>]) -> NodeState {
+        let session = self.session(place, 0, name, environment, None);
+        let mut state = NodeState {
+            node: name.to_owned(),
+            load: Err(String::new()),
+            round_trip: None,
+            commands: Vec::new(),
+            uses: Vec::new(),
+            platform: None,
+        };
+        match session {
+            Err(error) => state.load = Err(without_numbers(&error.to_string())),
+            Ok(session) => {
+                state.load = session.load();
+                state.platform = Some(Platform::of(&session.welcome));
+                state.round_trip = session
+                    .link()
+                    .transport
+                    .and_then(|of| of.round_trip)
+                    .map(|(now, _)| now);
+                state.commands = commands(&session);
+                state.uses = session.node.uses().unwrap_or_default();
+            }
+        }
+        state
+    }
+}
+
+/// Counts a session's processes by program name.
+fn commands(session: &Session) -> Vec<(String, u32)> {
+    let mut counts: Vec<(String, u32)> = Vec::new();
+    for process in session.processes() {
+        let path = process.command.split(' ').next().unwrap_or_default();
+        let name = path.rsplit('/').next().unwrap_or_default();
+        match counts.iter_mut().find(|(other, _)| other == name) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((name.to_owned(), 1)),
+        }
+    }
+    counts.sort_by(|(one, ones), (other, others)| others.cmp(ones).then_with(|| one.cmp(other)));
+    counts
+}

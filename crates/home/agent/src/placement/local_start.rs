@@ -1,0 +1,52 @@
+//! Starts a job at home, although the user named a node, if its previous run there mostly waited for home.
+
+use std::time::Duration;
+
+use afield_coordination::events;
+use afield_link::wire::Spawn;
+use afield_proto::messages::RunRequest;
+use afield_proto::reports::Explained;
+use afield_sched::Program;
+use afield_supervisor::local_starts;
+
+use crate::Agent;
+use crate::migration::HOME;
+
+/// Returns the key that identifies later runs of the same job.
+pub(crate) fn program_of(spawn: &Spawn) -> Program {
+    Program::new(&spawn.program, &spawn.arguments)
+}
+
+impl Agent {
+    /// Decides whether a job starts at home. If so, returns the time that its previous run lost on the node
+    /// waiting for home.
+    pub(crate) fn begins_here(&self, pid: u32, request: &RunRequest) -> Option<Duration> {
+        // Under another supervisor, the job's programs would be sent to that supervisor's nodes.
+        if !request.may_begin_here || request.stay || self.supervisor_above(pid).is_some() {
+            return None;
+        }
+        let node = &request.place_name;
+        let starts = local_starts::read(&self.options.profiles);
+        let lost = starts.lost(&program_of(&request.spawn), node)?;
+        let seconds = lost.as_secs_f64();
+        let text = format!("at home: the last run on {node} waited for home for {seconds:.1} s");
+        self.journal.record(events::Kind::Start, pid, text);
+        let words = request.spawn.arguments.iter();
+        let words: Vec<_> = words.map(|word| String::from_utf8_lossy(word)).collect();
+        self.returned.add(Explained {
+            pid,
+            job: pid,
+            command: words.join(" "),
+            node: HOME.to_owned(),
+            instead_of: Some((node.clone(), lost)),
+            job_ms: 0,
+            ended: false,
+            processes: 1,
+            round_trip: None,
+            moves: (0, Vec::new()),
+            own: None,
+            all: Vec::new(),
+        });
+        Some(lost)
+    }
+}

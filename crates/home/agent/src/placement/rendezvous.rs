@@ -1,0 +1,80 @@
+//! Brings a program of a spread job home before it shares memory or IPC objects with other processes.
+//!
+//! The node forwards the call. The move interrupts it, and the process makes it again at home.
+
+use std::sync::{Arc, Weak};
+
+use afield_abi::filter::IPC_CALLS;
+use afield_abi::syscalls::{self, nr};
+use afield_home_sys::proc;
+use afield_home_sys::thread::{lock, spawn};
+use afield_link::rendezvous::Mapped;
+use afield_link::wire::CallHeader;
+
+use crate::migration::{Patience, Why};
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Outstanding, Session, SessionError};
+
+/// Whether the node has forwarded a call because it begins to share something.
+pub(crate) fn is_sharing(header: &CallHeader) -> bool {
+    match header.number.get() {
+        nr::MMAP => {
+            header.arguments[3].get() as i32 & (libc::MAP_SHARED | libc::MAP_ANONYMOUS) == libc::MAP_SHARED
+        }
+        number => IPC_CALLS.contains(&number),
+    }
+}
+
+impl Session {
+    pub(crate) fn share_at_home(
+        self: &Arc<Self>,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        header: &CallHeader,
+    ) -> Result<(), SessionError> {
+        let (pid, number) = (deputy.pid, header.number.get());
+        let name = match number {
+            nr::MMAP => "shared memory",
+            _ => syscalls::row(number).map_or("", |row| row.name),
+        };
+        // With the result 0 the node makes the call. Most mapped files have a single user.
+        let (errno, outcome) = match number == nr::MMAP && header.arguments[0].get() == Mapped::File as u64 {
+            true => (0, "its file mapping is not atomic with those on other machines"),
+            false => (libc::EPERM, "the call fails"),
+        };
+        let Some(supervisor) = &deputy.job_record.supervisor else {
+            return self.fail_call(id, 0);
+        };
+        let refuse = move |session: &Self| {
+            let text = format!(
+                "process {pid} cannot come home for {name} (`-v` says why), so {outcome}; name the program in `stay`"
+            );
+            session.notice_once(pid, text)?;
+            session.fail_call(id, errno)
+        };
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        let Some(agent) = agent.filter(|_| !lock(&deputy.status).stays) else {
+            return refuse(self);
+        };
+        // Calls of a preloaded library say nothing about the program's next run.
+        if proc::variable(deputy.job, "LD_PRELOAD").is_none() {
+            supervisor.tell_shares(deputy.job);
+        }
+        self.pending
+            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        let session = Arc::clone(self);
+        let work = move || {
+            let moved = agent.bring_home(pid, Why::Call(name), (Patience::for_one(), &mut |_| Ok(())));
+            if moved.is_err()
+                && session.pending.remove(id).is_some()
+                && let Err(error) = refuse(&session)
+            {
+                session.end(&error);
+            }
+        };
+        if spawn("rendezvous", work).is_err() && self.pending.remove(id).is_some() {
+            return self.fail_call(id, libc::ENOMEM);
+        }
+        Ok(())
+    }
+}

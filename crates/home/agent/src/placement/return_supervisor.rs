@@ -1,0 +1,204 @@
+//! Supervisors for jobs that migrated home because they mostly waited on their node. Such a supervisor sends
+//! CPU-bound programs back to the node.
+//!
+//! Each returning process gets the seccomp filter of a `--spread` job before its first instruction at home,
+//! and its descendants inherit it. The supervisor listens on these filters ([`returned`]). It is a separate
+//! process because the job may outlive the agent. Where only ancestors may trace a process ([`Scope`]), the
+//! agent starts none, since the job was started under one ([`spread::supervise`](afield_supervisor::supervise)).
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::ptrace_scope::Scope;
+use afield_home_sys::thread::lock;
+use afield_home_sys::{daemon, proc};
+use afield_image::Restore;
+use afield_image::sys::memory;
+use afield_proto::channel;
+use afield_proto::messages::{ParentSupervisor, RunRequest};
+use afield_proto::place::Place;
+use afield_sched::Homeward;
+use afield_supervisor::returned::{self, Instruction, Returned};
+use afield_supervisor::{FILTER_FLAGS, filter_bytes, random};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use crate::session::Session;
+use crate::{Agent, listener};
+
+/// Polling interval while waiting for a new session's first round-trip time.
+const LOOK: Duration = Duration::from_millis(1);
+
+/// The agent's connection to the supervisor of a job that migrates home.
+#[derive(Debug)]
+pub(crate) struct Guardian {
+    /// The supervisor's pid.
+    pid: u32,
+    channel: UnixStream,
+    /// The magic argument that exempts a system call from the seccomp filters.
+    pass: u64,
+}
+
+impl Agent {
+    /// Returns whether a job must start under a supervisor: it may need to migrate home from this node, and
+    /// only an ancestor could trace it then.
+    pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
+        request.may_have_parent
+            && !request.stay
+            && request.parent.is_none()
+            // Existing children would end up belonging to a different process than the job.
+            && request.spawn.childless
+            && Scope::here() == Scope::Descendants
+            && self.supervisor_above(pid).is_none()
+            && is_far(session)
+    }
+
+    /// Starts a supervisor, with the job's environment, for a job that returns home from `place`.
+    pub(crate) fn start_guardian(
+        &self,
+        (place, name): (&Place, &str),
+        environment: &[Vec<u8>],
+    ) -> io::Result<Guardian> {
+        let pass = random().map_err(io::Error::other)?;
+        let pins = &self.options.pins;
+        let instruction = Instruction {
+            place: place.clone(),
+            place_name: name.to_owned(),
+            runtime: self.options.runtime.path().as_os_str().as_bytes().to_vec(),
+            profiles: self.options.profiles.as_os_str().as_bytes().to_vec(),
+            pins: (pins.stay.clone(), pins.go.clone()),
+            pass,
+        };
+        let instruction = instruction.encode().map_err(io::Error::other)?;
+        let (ours, theirs) = UnixStream::pair()?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0("afield")
+            .arg(returned::WORD)
+            .arg(std::ffi::OsStr::from_bytes(instruction.as_bytes()))
+            .env_clear()
+            .current_dir("/")
+            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .stdout(Stdio::null())
+            .stderr(Stdio::inherit());
+        for entry in environment {
+            let mut parts = entry.splitn(2, |&byte| byte == b'=');
+            if let (Some(name), Some(value)) = (parts.next(), parts.next())
+                && !name.is_empty()
+            {
+                command.env(
+                    std::ffi::OsStr::from_bytes(name),
+                    std::ffi::OsStr::from_bytes(value),
+                );
+            }
+        }
+        daemon::outlive_starter(&mut command);
+        let mut child = command.spawn()?;
+        let pid = child.id();
+        // Without this thread, the exited supervisor remains a zombie until the agent exits.
+        let _ = std::thread::Builder::new()
+            .stack_size(listener::STACK_BYTES)
+            .spawn(move || child.wait());
+        Ok(Guardian {
+            pid,
+            channel: ours,
+            pass,
+        })
+    }
+}
+
+/// Returns whether a node's latency is high enough for jobs to migrate home automatically. For a new session,
+/// waits as long as a nearby node would take to yield a measurement.
+fn is_far(session: &Session) -> bool {
+    let deadline = Instant::now() + Homeward::ROUND_TRIP_MIN;
+    loop {
+        match session.writer.status().map(|status| status.round_trip) {
+            None => return false,
+            Some(Some((_, least))) => return least >= Homeward::ROUND_TRIP_MIN,
+            Some(None) if Instant::now() >= deadline => return true,
+            Some(None) => std::thread::sleep(LOOK),
+        }
+    }
+}
+
+impl Guardian {
+    /// Wraps the channel to a supervisor that is the parent of the job's first process.
+    pub(crate) fn of_parent(parent: ParentSupervisor, channel: OwnedFd) -> Self {
+        Self {
+            pid: parent.pid,
+            channel: channel.into(),
+            pass: parent.pass,
+        }
+    }
+
+    /// Places a process being restored at home under this supervisor. On failure, the programs it executes
+    /// stay at home.
+    pub(crate) fn take(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
+        match self.install_filter(pid, restore) {
+            Ok(Some(listener)) => {
+                self.note_guarded(agent, pid);
+                let returned = Returned {
+                    pid,
+                    command: command.to_owned(),
+                };
+                let told = channel::send_control(self.channel.as_fd(), 0, &returned, Some(listener.as_fd()));
+                if let Err(error) = told {
+                    tracing::warn!(pid, "its programs stay at home: {error}");
+                }
+            }
+            Ok(None) => {}
+            Err(error) => tracing::warn!(pid, "its programs stay at home: {error}"),
+        }
+    }
+
+    fn note_guarded(&self, agent: &Agent, pid: u32) {
+        let guarded = &mut lock(&agent.state).guarded;
+        guarded.retain(|(pid, started), _| proc::start_of(*pid) == Some(*started));
+        if let Some(started) = proc::start_of(pid) {
+            guarded.insert((pid, started), self.pid);
+        }
+    }
+
+    /// Installs the seccomp filter in the process and returns the listener, or `None` if the process already
+    /// has one.
+    fn install_filter(&self, pid: u32, restore: &mut Restore) -> io::Result<Option<OwnedFd>> {
+        // Under a filter without a listener, every `execve` would fail.
+        if listener::has_gone(&self.channel) {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        let scratch = restore.scratch();
+        memory::write(pid as i32, scratch, &filter_bytes(self.pass, scratch))?;
+        let mut call = |number: libc::c_long, arguments: [u64; 3]| {
+            let [first, second, third] = arguments;
+            let result = restore
+                .call(number as u64, [first, second, third, 0, 0, 0])
+                .map_err(|error| io::Error::other(error.to_string()))?;
+            match result {
+                0.. => Ok(result as u64),
+                errno => Err(io::Error::from_raw_os_error(-errno as i32)),
+            }
+        };
+        let filter = [libc::SECCOMP_SET_MODE_FILTER.into(), FILTER_FLAGS, scratch];
+        let installed = match call(libc::SYS_seccomp, filter) {
+            // `no_new_privs` is acceptable: setuid programs gain no privileges on nodes either.
+            Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
+                call(libc::SYS_prctl, [libc::PR_SET_NO_NEW_PRIVS as u64, 1, 0])?;
+                call(libc::SYS_seccomp, filter)
+            }
+            other => other,
+        };
+        let number = match installed {
+            Err(error) if error.raw_os_error() == Some(libc::EBUSY) => return Ok(None),
+            number => number?,
+        };
+        let process = Pid::from_raw(pid as i32).ok_or(io::ErrorKind::InvalidInput)?;
+        let process = pidfd_open(process, PidfdFlags::empty())?;
+        let listener = pidfd_getfd(&process, number as i32, PidfdGetfdFlags::empty());
+        call(libc::SYS_close, [number, 0, 0])?;
+        Ok(Some(listener?))
+    }
+}

@@ -1,0 +1,433 @@
+//! Migrates jobs home that spend most of their time waiting for home.
+//!
+//! A thread monitors each job on a high-latency node: its round trips, which are [counted](afield_proto::trips)
+//! anyway, and its CPU time. [`Homeward`] decides when the job would finish sooner at home. The processes
+//! that spawn others ([`makers`]) then migrate, starting with the one that waits most. Other programs stay
+//! until they exit, since they may have recorded values that differ at home, such as device numbers.
+//!
+//! Programs that the job executes later start at home, and a [supervisor](super::return_supervisor) sends the
+//! CPU-bound ones to the node. Programs of [`--spread`](super::spread) jobs are monitored too; they already
+//! have a supervisor.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_coordination::events;
+use afield_home_sys::ptrace_scope::Scope;
+use afield_home_sys::thread::lock;
+use afield_proto::place::Place;
+use afield_proto::trips::{Cause, Count};
+use afield_sched::{Burden, Done, Homeward, Loss, Program, Starts};
+use afield_supervisor::local_starts;
+
+use super::return_supervisor::Guardian;
+use super::spread::Supervisor;
+use crate::migration::{Patience, Watcher, Why};
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+use crate::stats::explain::Job;
+use crate::{Agent, listener};
+
+/// Sampling interval for a job that mostly waits for home.
+const LOOK_FIRST: Duration = Duration::from_millis(100);
+
+/// Maximum sampling interval, reached while a job is CPU-bound.
+const LOOK_LAST: Duration = Duration::from_secs(1);
+
+/// Number of thread wakeups in a ping's round trip. On a busy machine, each waits for a CPU.
+const WAKES: u32 = 4;
+
+/// Assumed link throughput in bytes per second, until a higher rate is observed.
+const RATE_MIN: f64 = 12.5e6;
+
+/// Fraction of a CPU above which a guest counts as CPU-bound.
+const COMPUTING_PART: f64 = 0.5;
+
+/// Number of round trips within which most short-lived programs exit after their parent has migrated home.
+const SHORT_TRIPS: u32 = 16;
+
+/// Time after which the minimum round-trip time reflects the network, however busy the machines are.
+const SURE_AFTER: Duration = Duration::from_secs(1);
+
+/// Number of forks after which a program is expected to keep forking, like a shell. Other programs may start
+/// a single helper, for example to compress their output.
+const MADE_MIN: u32 = 2;
+
+/// A job to monitor, and the node that its user chose.
+pub(crate) struct Sent {
+    pub(crate) job: Arc<Job>,
+    pub(crate) place: Place,
+    pub(crate) name: String,
+    /// The key that identifies later runs of the job, if those may start at home.
+    pub(crate) program: Option<Program>,
+    pub(crate) environment: Vec<Vec<u8>>,
+    /// Number of times the job has already migrated home.
+    pub(crate) returns: u32,
+    /// The supervisor for processes that migrate home. It is set from the start if it is the parent of the
+    /// job's first process.
+    pub(crate) guardian: Option<Guardian>,
+}
+
+impl Agent {
+    /// Spawns a thread that monitors a job until none of its processes remains on the node.
+    pub(crate) fn follow(self: &Arc<Self>, session: &Arc<Session>, sent: Sent) {
+        let may_come = match Scope::here() {
+            Scope::All => true,
+            Scope::Descendants => sent.guardian.is_some() || self.supervisor_of(&sent.job).is_some(),
+            Scope::Nobody => false,
+        };
+        if matches!(sent.place, Place::Embedded) || !may_come {
+            return;
+        }
+        let (agent, session) = (Arc::clone(self), Arc::clone(session));
+        let work = move || Follower::new(&agent, &session, sent).follow();
+        let started = std::thread::Builder::new()
+            .name("returning".to_owned())
+            .stack_size(listener::STACK_BYTES)
+            .spawn(work);
+        if let Err(error) = started {
+            tracing::debug!("cannot monitor a job: {error}");
+        }
+    }
+
+    /// Returns the supervisor registered with the agent that places a job's programs, if any.
+    fn supervisor_of(&self, job: &Job) -> Option<Arc<Supervisor>> {
+        job.supervisor.clone().or_else(|| self.supervisor_above(job.pid))
+    }
+}
+
+/// Monotonic round-trip counters of a job since its start.
+#[derive(Debug, Default)]
+struct Trips {
+    /// The previous raw sample.
+    last: Done,
+    home: u64,
+    lack: u64,
+}
+
+impl Trips {
+    /// Adds the increase since the previous sample. A sample may be lower: a guest that migrates takes its
+    /// counts along, and one that exits during sampling is counted twice.
+    fn add(&mut self, counted: Done) -> Done {
+        let last = std::mem::replace(&mut self.last, counted);
+        self.home += counted.home_trips.saturating_sub(last.home_trips);
+        self.lack += counted.lack_trips.saturating_sub(last.lack_trips);
+        Done {
+            home_trips: self.home,
+            lack_trips: self.lack,
+            cpu: counted.cpu,
+        }
+    }
+}
+
+struct Follower<'a> {
+    agent: &'a Arc<Agent>,
+    session: &'a Arc<Session>,
+    sent: Sent,
+    began: Instant,
+    homeward: Homeward,
+    /// Time of the last sample, and each guest's CPU time then.
+    uses: (Duration, HashMap<u32, Duration>),
+    trips: Trips,
+    /// Highest throughput observed on the link, in bytes per second.
+    rate: f64,
+    /// Time of the last link sample, and the total bytes transferred by then.
+    carried: (Duration, u64),
+    /// Smoothed scheduling delay of this thread after a sleep.
+    late: Duration,
+    /// Highest round-trip time observed. The final value alone, which depends on the load at that moment,
+    /// would not reflect the time lost.
+    round_trip_max: Duration,
+    /// The job's first process has exited or left the node.
+    has_left: bool,
+}
+
+impl<'a> Follower<'a> {
+    fn new(agent: &'a Arc<Agent>, session: &'a Arc<Session>, sent: Sent) -> Self {
+        Self {
+            agent,
+            session,
+            homeward: Homeward::new(Duration::ZERO, sent.returns),
+            sent,
+            began: Instant::now(),
+            uses: Default::default(),
+            trips: Trips::default(),
+            rate: RATE_MIN,
+            carried: Default::default(),
+            late: Duration::ZERO,
+            round_trip_max: Duration::ZERO,
+            has_left: false,
+        }
+    }
+
+    fn follow(mut self) {
+        let mut pause = LOOK_FIRST;
+        self.sent.job.follow();
+        loop {
+            let slept = Instant::now();
+            std::thread::park_timeout(pause);
+            self.late = (self.late + slept.elapsed().saturating_sub(pause)) / 2;
+            let guests = self.guests();
+            if self.session.is_over() {
+                return;
+            }
+            let Some(round_trip) = self.look_at_link() else {
+                return;
+            };
+            self.round_trip_max = self.round_trip_max.max(round_trip);
+            let now = self.began.elapsed();
+            let mut done = self.trips.add(self.sent.job.done(&guests));
+            pause = match self.homeward.may_wait(now, &done, round_trip) {
+                true => LOOK_FIRST,
+                false => (pause * 2).min(LOOK_LAST),
+            };
+            let mut burden = Burden {
+                processes: guests.len() as u32,
+                memory: 0,
+                rate: self.rate,
+            };
+            let mut computing = Vec::new();
+            let leaves = !self.has_left && !self.has_first();
+            if !guests.is_empty() && (leaves || pause == LOOK_FIRST) {
+                (burden.memory, computing) = self.look_at_guests(&guests, &mut done);
+            }
+            if leaves {
+                self.has_left = true;
+                self.note_loss(&done, now);
+            }
+            if guests.is_empty() {
+                return;
+            }
+            let Some(loss) = self.homeward.look(now, done, round_trip, &burden) else {
+                continue;
+            };
+            let mut coming = makers(&guests);
+            coming.retain(|guest| !computing.contains(&guest.pid));
+            if coming.is_empty() {
+                self.homeward.stayed(now, done);
+                continue;
+            }
+            let (job, name) = (self.sent.job.pid, self.sent.name.clone());
+            tracing::info!(
+                job,
+                "it has waited {} times for home in {:?}",
+                loss.trips,
+                loss.time
+            );
+            match self.bring(coming, loss, round_trip) {
+                Ok(()) => tracing::info!(job, "it has come home after {:?}", self.began.elapsed() - now),
+                Err(why) => tracing::info!(job, "it stays on {name}: {why}"),
+            }
+            // Use the time from before the migration, which is not charged to the job.
+            if !self.has_left && !self.has_first() {
+                self.has_left = true;
+                self.note_loss(&done, now);
+            }
+            self.homeward.returned(self.began.elapsed(), done);
+        }
+    }
+
+    /// Whether the job's first process is on the node.
+    fn has_first(&self) -> bool {
+        let first = self.session.deputy(self.sent.job.pid);
+        first.is_some_and(|first| Arc::ptr_eq(&first.job_record, &self.sent.job))
+    }
+
+    /// Records that the job's next run should start at home, if this run lost time by running on the node.
+    fn note_loss(&self, done: &Done, time: Duration) {
+        let lost = done.lost(time, self.round_trip_max);
+        let (Some(program), Some(lost)) = (&self.sent.program, lost) else {
+            return;
+        };
+        let (job, name) = (self.sent.job.pid, &self.sent.name);
+        let note = |starts: &mut Starts| starts.note(program, name, lost);
+        if let Err(error) = local_starts::change(&self.agent.options.profiles, note) {
+            tracing::info!(job, "the next similar job also starts on {name}: {error}");
+            return;
+        }
+        let seconds = lost.as_secs_f64();
+        let text =
+            format!("the next similar job starts at home: this one waited for home for {seconds:.1} s");
+        self.agent.journal.record(events::Kind::Move, job, text);
+    }
+
+    /// Returns the job's processes on the node that are allowed to migrate home.
+    fn guests(&self) -> Vec<Arc<DeputyEntry>> {
+        let mut guests = self.session.all_deputies();
+        guests.retain(|guest| {
+            let status = lock(&guest.status);
+            Arc::ptr_eq(&guest.job_record, &self.sent.job) && !status.hidden && !status.stays
+        });
+        guests
+    }
+
+    /// Returns the link's current round-trip time, which includes machine load. The value is capped unless
+    /// the link is known to have high latency, zero if not yet measured, and `None` if the link measures
+    /// none.
+    fn look_at_link(&mut self) -> Option<Duration> {
+        let status = self.session.writer.status()?;
+        let now = self.began.elapsed();
+        let bytes = status.traffic.bytes_in + status.traffic.bytes_out;
+        let (before, bytes_before) = std::mem::replace(&mut self.carried, (now, bytes));
+        let seconds = (now - before).as_secs_f64().max(0.01);
+        if bytes_before > 0 {
+            self.rate = self.rate.max((bytes - bytes_before) as f64 / seconds);
+        }
+        let (now, least) = status.round_trip.unwrap_or_default();
+        let least = least.saturating_sub(self.late * WAKES);
+        // Early measurements may overestimate the latency.
+        let is_sure = self.began.elapsed() > SURE_AFTER || least > 2 * Homeward::ROUND_TRIP_MIN;
+        Some(match least >= Homeward::ROUND_TRIP_MIN && is_sure {
+            true => now,
+            false => least.min(Homeward::ROUND_TRIP_MIN / 2),
+        })
+    }
+
+    /// Adds the running guests' CPU time to `done`. Returns their resident memory in bytes and the pids of
+    /// those currently CPU-bound.
+    fn look_at_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut Done) -> (u64, Vec<u32>) {
+        // If the query fails, the next sample retries it.
+        let mut uses = self.session.node.uses().unwrap_or_default();
+        uses.retain(|one| guests.iter().any(|guest| guest.pid == one.pid));
+        let now = self.began.elapsed();
+        let cpu = |one: &afield_link::control::GuestUse| (one.pid, Duration::from_nanos(one.cpu_ns));
+        let used: HashMap<u32, Duration> = uses.iter().map(cpu).collect();
+        done.cpu = used.values().copied().fold(done.cpu, Duration::saturating_add);
+        let (then, before) = std::mem::replace(&mut self.uses, (now, used));
+        let computes = |(pid, cpu): (&u32, &Duration)| {
+            let since = cpu.saturating_sub(before.get(pid).copied().unwrap_or_default());
+            (since > (now - then).mul_f64(COMPUTING_PART)).then_some(*pid)
+        };
+        let computing = self.uses.1.iter().filter_map(computes).collect();
+        let resident = uses.iter().map(|one| one.resident);
+        (resident.fold(0, u64::saturating_add), computing)
+    }
+
+    /// Migrates the given processes of the job home.
+    fn bring(
+        &mut self,
+        mut guests: Vec<Arc<DeputyEntry>>,
+        loss: Loss,
+        round_trip: Duration,
+    ) -> Result<(), String> {
+        if self.sent.guardian.is_none() && self.agent.supervisor_of(&self.sent.job).is_none() {
+            let place = (&self.sent.place, self.sent.name.as_str());
+            let started = self.agent.start_guardian(place, &self.sent.environment);
+            self.sent.guardian = Some(started.map_err(|error| error.to_string())?);
+        }
+        let supervisor = self.sent.job.supervisor.as_ref();
+        let trips = |guest: &Arc<DeputyEntry>| {
+            let causes = lock(&guest.tally).by_cause();
+            causes.into_iter().fold(Count::default(), Count::and).trips
+        };
+        guests.sort_by_cached_key(|guest| std::cmp::Reverse(trips(guest)));
+        let mut left = Vec::new();
+        for (index, guest) in guests.iter().enumerate() {
+            if index == 1 {
+                std::thread::sleep(round_trip * SHORT_TRIPS);
+            }
+            // The guest has exited, or has migrated with one that shares its memory.
+            if !self.session.deputies.contains(guest) {
+                continue;
+            }
+            let mut watcher = |progress| {
+                tracing::debug!(pid = guest.pid, "{progress:?}");
+                Ok(())
+            };
+            let why = Why::Waits(loss, self.sent.guardian.as_ref());
+            let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut watcher);
+            let brought = self.agent.bring_home(guest.pid, why, how);
+            match (brought, supervisor) {
+                (Ok(_), Some(supervisor)) => supervisor.tell_returned(guest.pid),
+                (Err(why), _) if self.session.deputies.contains(guest) => {
+                    left.push(format!("process {}: {why}", guest.pid));
+                }
+                _ => {}
+            }
+        }
+        match left.is_empty() {
+            true => Ok(()),
+            false => Err(left.join("; ")),
+        }
+    }
+}
+
+/// Returns the guests that fork repeatedly, and their ancestors.
+fn makers(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
+    let makes = |guest: &&Arc<DeputyEntry>| lock(&guest.status).made >= MADE_MIN;
+    let mut makers: Vec<_> = guests.iter().filter(makes).cloned().collect();
+    let mut index = 0;
+    while let Some(maker) = makers.get(index) {
+        let parent = guests.iter().find(|guest| Some(guest.pid) == maker.parent);
+        if let Some(parent) = parent.filter(|parent| makers.iter().all(|other| other.pid != parent.pid)) {
+            makers.push(Arc::clone(parent));
+        }
+        index += 1;
+    }
+    makers
+}
+
+impl Job {
+    /// Sums the round trips of all the job's processes. The CPU time covers only those that have exited.
+    fn done(&self, guests: &[Arc<DeputyEntry>]) -> Done {
+        let (mut by_cause, cpu) = self.left();
+        for guest in guests {
+            for (sum, count) in by_cause.iter_mut().zip(lock(&guest.tally).by_cause()) {
+                *sum = sum.and(count);
+            }
+        }
+        let trips = |wanted: &[Cause]| {
+            let causes = Cause::ALL.iter().zip(&by_cause);
+            let wanted = causes.filter(|(cause, _)| wanted.contains(cause));
+            wanted.map(|(_, count)| count.trips).sum()
+        };
+        Done {
+            home_trips: trips(&[Cause::Change, Cause::HomeCall]),
+            lack_trips: trips(&[Cause::Miss, Cause::Revalidation]),
+            cpu,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use afield_proto::channel::Incoming;
+
+    use super::*;
+
+    #[test]
+    fn a_count_that_becomes_lower_takes_nothing_away() {
+        let counted = |home_trips, lack_trips| Done {
+            home_trips,
+            lack_trips,
+            cpu: Duration::ZERO,
+        };
+        let mut trips = Trips::default();
+        assert_eq!(trips.add(counted(10, 4)), counted(10, 4));
+        assert_eq!(trips.add(counted(3, 5)), counted(10, 5));
+        assert_eq!(trips.add(counted(5, 5)), counted(12, 5));
+    }
+
+    #[test]
+    fn makers_come_with_their_ancestors() {
+        let job = Job::new(1, None);
+        let guest = |pid, parent, made| {
+            let (channel, _) = UnixStream::pair().unwrap();
+            let guest = DeputyEntry::new(pid, Arc::clone(&job), parent, channel.into(), Incoming::default());
+            lock(&guest.status).made = made;
+            Arc::new(guest)
+        };
+        let guests = [
+            guest(1, None, 1),
+            guest(2, Some(1), MADE_MIN),
+            guest(3, Some(2), 0),
+            guest(4, Some(1), MADE_MIN - 1),
+        ];
+        let pids: Vec<u32> = makers(&guests).iter().map(|guest| guest.pid).collect();
+        assert_eq!(pids, [2, 1]);
+        assert!(makers(&guests[2..]).is_empty());
+    }
+}

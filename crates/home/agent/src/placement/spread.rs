@@ -1,0 +1,323 @@
+//! Reports node status and programs' resource usage to the supervisor of a `--spread` job.
+
+use std::collections::HashSet;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_dial::login::waiters::Requester;
+use afield_home_sys::proc;
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::machine;
+use afield_link::wire::{self, Usage};
+use afield_proto::channel::{ChannelError, Outgoing};
+use afield_proto::messages::{Capacity, ToSupervisor, Used};
+use afield_proto::place::Place;
+use afield_proto::trips::Count;
+use afield_supervisor::parent;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+use crate::{Agent, now_ms};
+
+/// Interval between checks of a session's state.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// Interval between queries of a node's load.
+const LOAD_PERIOD: Duration = Duration::from_secs(1);
+
+/// Initial delay before retrying an unusable node. It doubles with each attempt.
+const PAUSE_FIRST: Duration = Duration::from_secs(1);
+
+/// Maximum delay before retrying an unusable node.
+const PAUSE_LAST: Duration = Duration::from_secs(60);
+
+/// Maximum number of nodes per supervisor.
+const NODES_MAX: usize = 256;
+
+/// Maximum number of ancestors searched for a process's supervisor.
+const ANCESTORS_MAX: usize = 256;
+
+/// Maximum number of bytes queued for a supervisor, which may be stopped. Further messages are dropped.
+const PENDING_MAX: usize = 256 << 10;
+
+/// The agent's connection to the supervisor of a `--spread` job.
+#[derive(Debug)]
+pub struct Supervisor {
+    socket: UnixStream,
+    outgoing: Mutex<Outgoing>,
+}
+
+impl Supervisor {
+    /// Sends the supervisor a message without blocking.
+    fn tell(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
+        let mut outgoing = lock(&self.outgoing);
+        if outgoing.pending_bytes() > PENDING_MAX {
+            return Ok(());
+        }
+        outgoing.send(
+            self.socket.as_fd(),
+            Kind::Control,
+            0,
+            &wire::encode(message)?,
+            None,
+        )
+    }
+
+    /// Reports an exiting program's resource usage to the supervisor.
+    pub fn tell_used(&self, deputy: &DeputyEntry, usage: &Usage) {
+        let home = lock(&deputy.tally)
+            .by_cause()
+            .into_iter()
+            .fold(Count::default(), Count::and);
+        let used = Used {
+            pid: deputy.pid,
+            cpu: Duration::from_micros(usage.user_us.saturating_add(usage.system_us)),
+            memory_bytes: usage.resident_kib_max << 10,
+            home_calls: home.trips,
+            home_bytes: home.bytes,
+            executes: deputy.job_record.executes(),
+        };
+        // On error, the supervisor has exited or merely misses one sample.
+        let _ = self.tell(&ToSupervisor::Used(used));
+    }
+
+    /// Reports that a program has hit an instruction that its node lacks.
+    pub fn tell_missing_instruction(&self, pid: u32) {
+        let _ = self.tell(&ToSupervisor::MissingInstruction(pid));
+    }
+
+    /// Reports the usage that the ancestors of an exiting guest are to see.
+    pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
+        usage.add(children);
+        let pids = std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX);
+        let lineage = pids.map_while(|pid| Some((pid, proc::start_of(pid)?))).collect();
+        let _ = self.tell(&ToSupervisor::Charge { lineage, usage });
+    }
+
+    /// Reports that a program shares memory or IPC objects.
+    pub fn tell_shares(&self, pid: u32) {
+        let _ = self.tell(&ToSupervisor::Shares(pid));
+    }
+
+    /// Notifies the supervisor that a program has migrated home.
+    pub fn tell_returned(&self, pid: u32) {
+        let _ = self.tell(&ToSupervisor::Returned(pid));
+    }
+
+    /// Returns the CPU time so far of each of the supervisor's programs on a node.
+    fn computing(&self, session: &Session) -> Vec<(u32, Duration)> {
+        let is_its = |deputy: &Arc<DeputyEntry>| {
+            let supervisor = deputy.job_record.supervisor.as_deref();
+            deputy.pid == deputy.job && supervisor.is_some_and(|other| std::ptr::eq(other, self))
+        };
+        let deputies = session.all_deputies().into_iter().filter(is_its);
+        let its: HashSet<u32> = deputies.map(|deputy| deputy.pid).collect();
+        if its.is_empty() {
+            return Vec::new();
+        }
+        // If the query fails, the next poll retries it.
+        let uses = session.node.uses().unwrap_or_default().into_iter();
+        uses.filter(|guest| its.contains(&guest.pid))
+            .map(|guest| (guest.pid, Duration::from_nanos(guest.cpu_ns)))
+            .collect()
+    }
+
+    /// Polls until `is_so` holds. Returns `false` if the supervisor disconnects first.
+    fn wait(&self, is_so: impl Fn() -> bool) -> bool {
+        let limit = Timespec {
+            tv_sec: 0,
+            tv_nsec: LOOK.subsec_nanos().into(),
+        };
+        while !is_so() {
+            // The supervisor sends no more data, so a readable socket means EOF.
+            let mut polls = [PollFd::new(&self.socket, PollFlags::IN)];
+            if !matches!(
+                poll(&mut polls, Some(&limit)),
+                Ok(0) | Err(rustix::io::Errno::INTR)
+            ) {
+                return false;
+            }
+            let _ = lock(&self.outgoing).flush(self.socket.as_fd());
+        }
+        true
+    }
+}
+
+/// A supervisor that waits for one of its nodes.
+struct NodeRequest {
+    supervisor: Arc<Supervisor>,
+    index: u32,
+}
+
+impl Requester for NodeRequest {
+    fn is_waiting(&self) -> bool {
+        !crate::listener::has_gone(&self.supervisor.socket)
+    }
+
+    fn show(&self, text: String) {
+        let (index, state) = (self.index, Err(text));
+        // `is_waiting` notices a supervisor that has gone.
+        let _ = self.supervisor.tell(&ToSupervisor::Node { index, state });
+    }
+}
+
+impl Agent {
+    /// Maintains sessions with `nodes` and reports their status until the supervisor disconnects.
+    pub(crate) fn spread(
+        self: &Arc<Self>,
+        pid: u32,
+        socket: UnixStream,
+        nodes: &[(Place, String)],
+        environment: &[Vec<u8>],
+    ) {
+        let supervisor = Arc::new(Supervisor {
+            socket,
+            outgoing: Mutex::default(),
+        });
+        {
+            let mut state = lock(&self.state);
+            state.starting += 1;
+            state.supervisors.insert(pid, Arc::clone(&supervisor));
+        }
+        std::thread::scope(|scope| {
+            for (index, (place, name)) in nodes.iter().take(NODES_MAX).enumerate() {
+                let supervisor = &supervisor;
+                let watch = move || self.watch_node(supervisor, index as u32, place, name, environment);
+                // If the thread cannot be spawned, the node is not used.
+                let _ = std::thread::Builder::new()
+                    .stack_size(crate::listener::STACK_BYTES)
+                    .spawn_scoped(scope, watch);
+            }
+        });
+        let mut state = lock(&self.state);
+        state.starting -= 1;
+        state.used_ms = now_ms();
+        if state
+            .supervisors
+            .get(&pid)
+            .is_some_and(|other| Arc::ptr_eq(other, &supervisor))
+        {
+            state.supervisors.remove(&pid);
+            state.guarded.retain(|_, supervisor| *supervisor != pid);
+        }
+    }
+
+    /// The supervisor with this pid, if there is one.
+    pub(crate) fn supervisor(&self, pid: u32) -> Option<Arc<Supervisor>> {
+        lock(&self.state).supervisors.get(&pid).cloned()
+    }
+
+    /// The supervisor of the job to which a process at home belongs.
+    pub(crate) fn supervisor_above(&self, pid: u32) -> Option<Arc<Supervisor>> {
+        let (supervisors, guarded) = {
+            let state = lock(&self.state);
+            (state.supervisors.clone(), state.guarded.clone())
+        };
+        let mut above = pid;
+        for _ in 0..ANCESTORS_MAX {
+            if supervisors.is_empty() || above <= 1 {
+                break;
+            }
+            if !guarded.is_empty()
+                && let Some(started) = proc::start_of(above)
+                && let Some(guardian) = guarded.get(&(above, started))
+                && let Some(supervisor) = supervisors.get(guardian)
+            {
+                return Some(Arc::clone(supervisor));
+            }
+            above = parent(above)?;
+            if let Some(supervisor) = supervisors.get(&above) {
+                return Some(Arc::clone(supervisor));
+            }
+        }
+        None
+    }
+
+    /// Resolves a pid given by the user. A shell knows a supervised job by its supervisor's pid, which is
+    /// mapped to the job's first process.
+    pub(crate) fn meant(&self, pid: u32) -> u32 {
+        let program = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
+        if program(&pid.to_string()) != program("self") {
+            return pid;
+        }
+        let sessions = self.sessions();
+        if sessions.iter().any(|session| session.deputy(pid).is_some()) {
+            return pid;
+        }
+        let deputies = sessions.iter().flat_map(|session| session.all_deputies());
+        let first = deputies.filter(|deputy| deputy.pid == deputy.job);
+        let mut jobs = first.map(|deputy| deputy.pid).chain(self.returned.pids());
+        jobs.find(|&job| parent(job) == Some(pid)).unwrap_or(pid)
+    }
+
+    fn watch_node(
+        self: &Arc<Self>,
+        supervisor: &Arc<Supervisor>,
+        index: u32,
+        place: &Place,
+        name: &str,
+        environment: &[Vec<u8>],
+    ) {
+        let tell = |state| supervisor.tell(&ToSupervisor::Node { index, state });
+        let mut pause = PAUSE_FIRST;
+        loop {
+            let began = Instant::now();
+            // Prevent the node's idle shutdown while the job may need it.
+            let _held = self.instances.hold(place);
+            let request = Arc::new(NodeRequest {
+                supervisor: Arc::clone(supervisor),
+                index,
+            });
+            let why = match self.session(place, 0, name, environment, Some(request)) {
+                Err(error) => error.to_string(),
+                Ok(session) => {
+                    // The first report omits the load, which takes a moment to obtain.
+                    let mut load = None;
+                    while !session.is_over() {
+                        let node = Capacity {
+                            cpus: session.welcome.cpus,
+                            cpu: crate::migration::cpu::compare(&session.welcome.cpu),
+                            round_trip: session
+                                .writer
+                                .status()
+                                .and_then(|status| status.round_trip)
+                                .map(|(_, least)| least),
+                            load,
+                            home_speed: machine::speed(),
+                        };
+                        let next = Instant::now() + load.map_or(Duration::ZERO, |_| LOAD_PERIOD);
+                        if tell(Ok(node)).is_err()
+                            || !supervisor.wait(|| session.is_over() || Instant::now() >= next)
+                        {
+                            return;
+                        }
+                        // If the node does not reply, reuse its last load. The loop detects an ended session.
+                        load = session.load().ok().or(load);
+                        let computing = supervisor.computing(&session);
+                        if !computing.is_empty()
+                            && supervisor.tell(&ToSupervisor::Computing(computing)).is_err()
+                        {
+                            return;
+                        }
+                    }
+                    session.why_over()
+                }
+            };
+            if tell(Err(why)).is_err() {
+                return;
+            }
+            if began.elapsed() > PAUSE_LAST {
+                pause = PAUSE_FIRST;
+            }
+            let again = Instant::now() + pause;
+            pause = (pause * 2).min(PAUSE_LAST);
+            if !supervisor.wait(|| Instant::now() >= again) {
+                return;
+            }
+        }
+    }
+}

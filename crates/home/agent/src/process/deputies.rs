@@ -1,0 +1,420 @@
+//! The agent's per-deputy state.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::fs::File;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use afield_export::files::Occupied;
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::wire::Usage;
+use afield_proto::channel::{ChannelError, Incoming, Outgoing};
+use afield_proto::reports::{Moved, State};
+use afield_proto::trips::{Cause, Operation, Tally};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Serialize;
+
+use super::group_signals::pending;
+use super::spares::Owner;
+use crate::files::prefetch;
+use crate::files::write_protection::Executed;
+use crate::migration::News;
+use crate::now_ms;
+use crate::stats::explain::Job;
+
+/// Maximum number of bytes queued for a deputy that is not reading. A well-behaved node never has more in
+/// flight.
+const PENDING_BYTES_MAX: usize = 64 << 20;
+
+/// The agent's record of a deputy, for a job's first process or one of its descendants.
+#[derive(Debug)]
+pub struct DeputyEntry {
+    /// Pid of the deputy, which is also the guest's pid.
+    pub pid: u32,
+    /// Pid of the job's first process.
+    pub job: u32,
+    /// State shared by all processes of the job.
+    pub job_record: Arc<Job>,
+    /// Pid of the parent process, if that is a deputy.
+    pub parent: Option<u32>,
+    /// Pid of the deputy that forked this one, as its child or sibling.
+    pub maker: Option<u32>,
+    /// Start or fork time, in milliseconds since the Unix epoch.
+    started_ms: AtomicU64,
+    /// Whether to report unsupported system calls to the user.
+    pub verbose: bool,
+    channel: OwnedFd,
+    outgoing: Mutex<Outgoing>,
+    /// Number of one-way commands sent to the deputy, and how many of them it is known to have executed.
+    orders: AtomicU64,
+    carried_out: AtomicU64,
+    /// Sequence numbers of one-way commands for which a confirmation was requested and has not arrived.
+    asked_about: Mutex<VecDeque<u64>>,
+    /// Receive buffer of the deputy's channel, normally read by the session's event loop.
+    pub incoming: Mutex<Incoming>,
+    /// The deputy's mutable state.
+    pub status: Mutex<EntryStatus>,
+    /// The guest's round trips to home so far.
+    pub tally: Mutex<Tally>,
+    /// `/proc/PID/stat`, kept open to guard against pid reuse.
+    stat: Option<File>,
+    /// `/proc/PID/wchan`, which shows where the main thread sleeps. Kept open to guard against pid reuse.
+    wchan: Option<File>,
+    /// An eventfd that is nonzero while the deputy has consumed signals or readiness events not yet forwarded
+    /// to the node.
+    announced: OnceLock<OwnedFd>,
+    /// The deputy's epoll instance, readable while it has unconsumed readiness events. Set only if the guest
+    /// polls descriptors held at home.
+    watching: OnceLock<OwnedFd>,
+    /// Number of the session that reads the deputy's channel.
+    listener: AtomicU64,
+}
+
+/// The mutable state of a deputy.
+#[derive(Debug, Default)]
+pub struct EntryStatus {
+    /// Command-line arguments, joined by spaces.
+    pub command: String,
+    /// The guest's program and its startup as observed by home, for prefetching.
+    pub program: prefetch::Executed,
+    /// Deputies pre-forked for the guest's next children.
+    pub spares: Owner,
+    /// Number of children that the program has forked.
+    pub made: u32,
+    /// The guest has executed its program.
+    pub started: bool,
+    /// The guest has dumped core, and the deputy is doing the same.
+    pub dumps: bool,
+    /// The deputy has been notified that its node has been silent for too long.
+    pub given_up: bool,
+    /// The deputy's exit is expected, so the node needs no `Kill`.
+    pub ending: bool,
+    /// The deputy was created for a fork that was cancelled.
+    pub hidden: bool,
+    /// The deputy was asked to stop itself and has not yet reported that it continued.
+    pub stopping: bool,
+    /// The deputy was found to have been stopped by another process.
+    pub held: bool,
+    /// It is stopped, but works for a move.
+    pub runs_while_stopped: bool,
+    /// The thread that runs it meanwhile.
+    pub runner: Option<crate::migration::stopped::Runner>,
+    /// Guard that protects the guest's executable from writes.
+    pub executes: Option<Arc<Executed>>,
+    /// The process has `SECBIT_NOROOT` set, so uid 0 grants it no capabilities.
+    pub no_root: bool,
+    /// The nice value last sent to the node.
+    pub nice: i8,
+    /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
+    pub lock_files: HashSet<(u64, u32)>,
+    /// During a migration, the `lock_files` entries that belong to the source node.
+    pub left_lock_files: HashSet<(u64, u32)>,
+    /// The guest's working directory and, initially, its ancestors.
+    pub directory: Vec<Occupied>,
+    /// Signals forwarded to the node before the deputy dequeued them.
+    pub foretold: HashSet<i32>,
+    /// The deputy has been sent the memory area shared with the node.
+    pub has_area: bool,
+    /// Handles of the shared objects that have been sent to the deputy.
+    pub lent: HashSet<u64>,
+    /// Total resource usage of the children that the guest has reaped.
+    pub children_usage: Usage,
+    /// Resource usage of children that have exited but are not yet reaped, by pid.
+    pub ended_children: HashMap<u32, Usage>,
+    /// Unsupported system calls already reported to the job's user.
+    pub told: HashSet<u32>,
+    /// Notices from the node already shown to the job's user.
+    pub noticed: HashSet<String>,
+    /// The guest does not migrate home for system calls that only work there.
+    pub stays: bool,
+    /// The guest is migrating home to dump core.
+    pub crashes: bool,
+    /// The session whose request for another CPU is being handled.
+    pub needs_cpu: Option<u64>,
+    /// The deputy's messages to its guest, buffered during a migration.
+    pub news: Option<News>,
+    /// The guest's most recent migrations, oldest first, and the total number of migrations.
+    pub moves: (VecDeque<Moved>, u32),
+}
+
+impl EntryStatus {
+    /// Returns the run state shown by `afield ps`.
+    pub fn state(&self) -> State {
+        if !self.started {
+            State::Starting
+        } else if self.held || self.stopping {
+            State::Stopped
+        } else {
+            State::Running
+        }
+    }
+}
+
+impl DeputyEntry {
+    /// Returns the guest's total number of migrations and the most recent ones.
+    pub fn moves(&self) -> (u32, Vec<Moved>) {
+        let (last, count) = &lock(&self.status).moves;
+        (*count, last.iter().cloned().collect())
+    }
+
+    /// Creates the entry for the deputy at the other end of `channel`. `incoming` holds any data already
+    /// received.
+    pub fn new(pid: u32, job: Arc<Job>, parent: Option<u32>, channel: OwnedFd, incoming: Incoming) -> Self {
+        Self {
+            pid,
+            job: job.pid,
+            job_record: job,
+            parent,
+            maker: None,
+            started_ms: AtomicU64::new(now_ms()),
+            verbose: false,
+            channel,
+            outgoing: Mutex::default(),
+            orders: AtomicU64::new(0),
+            carried_out: AtomicU64::new(0),
+            asked_about: Mutex::default(),
+            incoming: Mutex::new(incoming),
+            status: Mutex::default(),
+            tally: Mutex::default(),
+            stat: File::open(format!("/proc/{pid}/stat")).ok(),
+            wchan: File::open(format!("/proc/{pid}/wchan")).ok(),
+            announced: OnceLock::new(),
+            watching: OnceLock::new(),
+            listener: AtomicU64::new(0),
+        }
+    }
+
+    /// Creates the entry for a deputy that `maker` has forked for a current or future child.
+    pub fn of_child(maker: &Self, pid: u32, parent: Option<u32>, channel: OwnedFd) -> Self {
+        let job = Arc::clone(&maker.job_record);
+        Self {
+            verbose: maker.verbose,
+            maker: Some(maker.pid),
+            ..Self::new(pid, job, parent, channel, Incoming::default())
+        }
+    }
+
+    /// Returns the start or fork time, in milliseconds since the Unix epoch.
+    pub fn started_ms(&self) -> u64 {
+        self.started_ms.load(Ordering::Relaxed)
+    }
+
+    /// Resets the start time when a pre-forked deputy is assigned a guest.
+    pub fn begin(&self) {
+        self.started_ms.store(now_ms(), Ordering::Relaxed);
+    }
+
+    /// Returns the number of the session that reads the deputy's channel. It changes only while
+    /// [`incoming`](Self::incoming) is locked.
+    pub fn listener(&self) -> u64 {
+        self.listener.load(Ordering::Acquire)
+    }
+
+    /// Assigns the deputy's channel to another session.
+    pub fn set_listener(&self, session: u64) {
+        self.listener.store(session, Ordering::Release);
+    }
+
+    /// Returns the deputy's channel, for polling.
+    pub fn channel(&self) -> BorrowedFd<'_> {
+        self.channel.as_fd()
+    }
+
+    /// Sends a frame to the deputy without blocking. Returns `false` if data remains queued until the socket
+    /// is writable.
+    pub fn send(
+        &self,
+        kind: Kind,
+        id: u64,
+        payload: &[u8],
+        descriptor: Option<OwnedFd>,
+    ) -> Result<bool, SendError> {
+        if id == 0 {
+            self.orders.fetch_add(1, Ordering::AcqRel);
+        }
+        let mut outgoing = lock(&self.outgoing);
+        match outgoing.send(self.channel.as_fd(), kind, id, payload, descriptor) {
+            Ok(()) => {}
+            // The event loop will notice the deputy's exit.
+            Err(ChannelError::Closed) => return Ok(true),
+            Err(error) => return Err(SendError::Channel(error)),
+        }
+        match outgoing.pending_bytes() {
+            0 => Ok(true),
+            bytes if bytes <= PENDING_BYTES_MAX => Ok(false),
+            _ => Err(SendError::Flood),
+        }
+    }
+
+    /// Returns the sequence number of the last one-way command, unless the deputy is known to have executed
+    /// it.
+    pub fn last_owed(&self) -> Option<u64> {
+        let last = self.orders.load(Ordering::Acquire);
+        (last > self.carried_out.load(Ordering::Acquire)).then_some(last)
+    }
+
+    /// Records a confirmation request for the command `order`. Returns `true` if it is new, in which case the
+    /// caller must send it.
+    pub fn asks_about(&self, order: u64) -> bool {
+        let mut asked = lock(&self.asked_about);
+        let is_new = asked.back() != Some(&order);
+        if is_new {
+            asked.push_back(order);
+        }
+        is_new
+    }
+
+    /// Records the deputy's reply to the oldest confirmation request. Returns that command's number; all
+    /// earlier commands are confirmed too.
+    pub fn has_carried_out(&self) -> Option<u64> {
+        let order = lock(&self.asked_about).pop_front()?;
+        self.carried_out.fetch_max(order, Ordering::AcqRel);
+        Some(order)
+    }
+
+    /// Holds back outgoing frames until the [first message](Self::tell_first) is sent, because the process
+    /// has not executed afield yet.
+    pub fn hold(&self) {
+        lock(&self.outgoing).hold();
+    }
+
+    /// Sends the deputy's initial message, before any held frames.
+    pub fn tell_first<T: Serialize>(&self, message: &T) -> Result<(), ChannelError> {
+        let payload = afield_link::wire::encode(message)?;
+        lock(&self.outgoing).send_first(self.channel.as_fd(), Kind::Control, 0, &payload)
+    }
+
+    /// Sends a control message to the deputy.
+    pub fn tell<T: Serialize>(
+        &self,
+        id: u64,
+        message: &T,
+        descriptor: Option<OwnedFd>,
+    ) -> Result<bool, SendError> {
+        let payload = afield_link::wire::encode(message).map_err(|error| SendError::Channel(error.into()))?;
+        self.send(Kind::Control, id, &payload, descriptor)
+    }
+
+    /// Adds a reaped child's resource usage to this process's total for children.
+    pub fn count_child(&self, pid: u32) {
+        let mut status = lock(&self.status);
+        if let Some(usage) = status.ended_children.remove(&pid) {
+            status.children_usage.add(&usage);
+        }
+    }
+
+    /// Returns whether the deputy is about to exit, or has exited without the event loop noticing yet.
+    pub fn is_leaving(&self) -> bool {
+        lock(&self.status).ending || is_ready(&self.channel, PollFlags::empty())
+    }
+
+    /// Stores the eventfd that the deputy increments before dequeuing signals. It stays nonzero until they
+    /// are forwarded to the node.
+    pub fn set_announced(&self, count: Option<OwnedFd>) {
+        let _ = count.map(|count| self.announced.set(count));
+    }
+
+    pub fn set_watching(&self, epoll: Option<OwnedFd>) {
+        let _ = epoll.map(|epoll| self.watching.set(epoll));
+    }
+
+    /// Records that the events dequeued by the deputy have been forwarded to the node.
+    pub fn has_told(&self) {
+        if let Some(count) = self.announced.get() {
+            let _ = rustix::io::read(count, &mut [0; 8]);
+        }
+    }
+
+    /// Returns whether a signal or readiness event for the guest has yet to be forwarded to the node, whether
+    /// it is still in home's kernel or already dequeued by the deputy.
+    pub fn has_news(&self) -> bool {
+        // A signal wakes the main thread before the sender continues. If the thread sleeps again, it has
+        // dequeued all signals.
+        let has_pending = !self.waits() && pending(self.pid).is_some_and(|signals| signals != 0);
+        // The deputy increments `announced` before it dequeues anything, so check that last.
+        let has = |descriptor: &OnceLock<OwnedFd>| {
+            descriptor
+                .get()
+                .is_some_and(|descriptor| is_ready(descriptor, PollFlags::IN))
+        };
+        has_pending || has(&self.watching) || has(&self.announced)
+    }
+
+    /// Returns whether the deputy's main thread is sleeping in a poll; `false` if the kernel does not report
+    /// it.
+    fn waits(&self) -> bool {
+        let mut bytes = [0u8; 64];
+        let read = |file: &File| file.read_at(&mut bytes, 0).ok();
+        match self.wchan.as_ref().and_then(read).map(|count| &bytes[..count]) {
+            Some(place) => place.windows(4).any(|part| part == b"poll"),
+            None => false,
+        }
+    }
+
+    /// Sends queued output to the deputy. Returns `true` if none remains.
+    pub fn flush(&self) -> Result<bool, ChannelError> {
+        lock(&self.outgoing).flush(self.channel.as_fd())
+    }
+
+    /// Returns whether output is queued for the deputy.
+    pub fn has_pending(&self) -> bool {
+        lock(&self.outgoing).pending_bytes() > 0
+    }
+
+    /// Counts a round trip in which the guest waits for `operation` at home. `bytes` is the request size.
+    pub fn count_home_call(&self, operation: Operation, bytes: usize) {
+        tracing::trace!(
+            target: "afield_agent::session::requests",
+            pid = self.pid,
+            cause = ?Cause::HomeCall,
+            "waits: {}",
+            operation.name()
+        );
+        lock(&self.tally).add(Cause::HomeCall, operation, bytes);
+    }
+
+    /// Adds the size of a reply to the round-trip statistics of `operation`.
+    pub fn count_answer(&self, operation: Operation, bytes: usize) {
+        lock(&self.tally).add_answer(Cause::HomeCall, operation, bytes);
+    }
+
+    /// Reads from `/proc` whether the deputy is stopped, and its nice value.
+    pub fn look(&self) -> Option<(bool, i8)> {
+        let mut bytes = [0u8; 512];
+        let count = self.stat.as_ref()?.read_at(&mut bytes, 0).ok()?;
+        let text = &bytes[..count];
+        // The command name before the last `)` may contain any bytes.
+        let end = text.iter().rposition(|&byte| byte == b')')?;
+        let mut fields = str::from_utf8(text.get(end + 2..)?)
+            .ok()?
+            .split_ascii_whitespace();
+        let stopped = fields.next()? == "T";
+        // `nice` is field 19; the state was field 3.
+        let nice = fields.nth(15)?.parse().ok()?;
+        Some((stopped, nice))
+    }
+}
+
+/// Returns whether a descriptor is ready for `wanted` or has hung up, without blocking.
+fn is_ready(file: &OwnedFd, wanted: PollFlags) -> bool {
+    let mut polls = [PollFd::new(file, wanted)];
+    let now = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    matches!(poll(&mut polls, Some(&now)), Ok(count) if count > 0)
+}
+
+/// An error sending a frame to a deputy.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    /// The channel failed for a local reason, not because the deputy exited.
+    #[error(transparent)]
+    Channel(ChannelError),
+    /// More data is queued than a guest can have in flight.
+    #[error("the node floods a deputy")]
+    Flood,
+}

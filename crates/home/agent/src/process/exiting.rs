@@ -1,0 +1,188 @@
+//! Waits for deputies to catch up with guests that have exited or started.
+//!
+//! A guest learns of a child's exit directly on its node. Any later request from any guest must find home in
+//! the native state: the child's process has exited, and is gone if it was reaped. Later requests from the
+//! node are therefore delayed until that is true. The same applies to the setup of a child whose deputy was
+//! [pre-forked](super::spares).
+
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+use afield_home_sys::{proc, process};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tracing::warn;
+
+/// Maximum total time to wait for deputies to exit or start, however busy the machine is.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Log text for a timeout while waiting for deputies. Tests search for it.
+const HELD_UP: &str = "its node's requests timed out waiting for it";
+
+/// Interval between checks for stopped deputies, which are not waited for.
+const STOPPED_LOOK: Duration = Duration::from_millis(50);
+
+/// The deputy exits and startups that a session's next request must wait for.
+#[derive(Debug, Default)]
+pub struct Exiting {
+    /// Fast-path flag, set if any exit or startup may be pending.
+    any: AtomicBool,
+    known: Mutex<Known>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// Pidfds of the deputies that were asked to exit, by pid.
+    ending: HashMap<u32, OwnedFd>,
+    /// Maps each child that its parent's deputy was asked to reap to that parent.
+    awaited: HashMap<u32, u32>,
+    /// Maps each child whose pre-forked deputy still lacks inherited state to its parent.
+    settling: HashMap<u32, u32>,
+}
+
+impl Known {
+    fn is_unsettled(&self) -> bool {
+        !self.awaited.is_empty() || !self.settling.is_empty()
+    }
+}
+
+impl Exiting {
+    /// Records that the deputy of a guest's child is about to be asked to exit.
+    pub fn ends(&self, pid: u32) {
+        let Some(process) =
+            Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
+        else {
+            return;
+        };
+        let mut known = lock(&self.known);
+        known
+            .ending
+            .retain(|_, process| !process::ends_within(process, Duration::ZERO));
+        known.ending.insert(pid, process);
+        self.any.store(true, Ordering::Release);
+    }
+
+    /// Records that the deputy `parent` is about to be asked to reap `pid`.
+    pub fn is_awaited(&self, parent: u32, pid: u32) {
+        lock(&self.known).awaited.insert(pid, parent);
+        self.any.store(true, Ordering::Release);
+    }
+
+    /// Records that the deputy `pid` has been reaped.
+    pub fn is_gone(&self, pid: u32) {
+        if lock(&self.known).awaited.remove(&pid).is_some() {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Records that the pre-forked deputy `pid` is about to be assigned to a child of `parent`.
+    pub fn is_settling(&self, parent: u32, pid: u32) {
+        lock(&self.known).settling.insert(pid, parent);
+        self.any.store(true, Ordering::Release);
+    }
+
+    /// Records that a pre-forked deputy has received all the state that the child inherits.
+    pub fn has_settled(&self, pid: u32) {
+        if lock(&self.known).settling.remove(&pid).is_some() {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Drops the pending operations on the children of a deputy that is gone.
+    pub fn parent_is_gone(&self, pid: u32) {
+        let mut known = lock(&self.known);
+        known.awaited.retain(|_, parent| *parent != pid);
+        known.settling.retain(|_, parent| *parent != pid);
+        drop(known);
+        self.changed.notify_all();
+    }
+
+    /// Blocks until all pending deputy exits, reaps and startups have completed or timed out.
+    pub fn settle(&self) {
+        if !self.any.swap(false, Ordering::Acquire) {
+            return;
+        }
+        let deadline = Instant::now() + EXIT_TIME_MAX;
+        let left = || deadline.saturating_duration_since(Instant::now());
+        let ending = std::mem::take(&mut lock(&self.known).ending);
+        for (pid, process) in &ending {
+            while !process::ends_within(process, STOPPED_LOOK.min(left())) {
+                if proc::is_stopped(*pid) {
+                    break;
+                }
+                if left().is_zero() {
+                    warn!("{pid} did not exit, and {HELD_UP}");
+                    break;
+                }
+            }
+        }
+        let mut known = lock(&self.known);
+        while known.is_unsettled() && !left().is_zero() {
+            let (after, result) = self
+                .changed
+                .wait_timeout_while(known, STOPPED_LOOK.min(left()), |known| known.is_unsettled())
+                .unwrap_or_else(PoisonError::into_inner);
+            known = after;
+            if result.timed_out() {
+                known.awaited.retain(|_, parent| proc::may_run(*parent));
+                known.settling.retain(|_, parent| proc::may_run(*parent));
+            }
+        }
+        if known.is_unsettled() {
+            warn!("a child did not exit or start, and {HELD_UP}");
+        }
+        known.awaited.clear();
+        known.settling.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn deputies_are_waited_for_until_they_have_ended() {
+        let exiting = Exiting::default();
+        exiting.settle();
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        exiting.ends(child.id());
+        // Closing stdin makes the child exit.
+        drop(child.stdin.take());
+        exiting.settle();
+        assert!(child.try_wait().unwrap().is_some());
+    }
+
+    #[test]
+    fn who_is_waited_for_is_gone_after_that() {
+        let exiting = Exiting::default();
+        exiting.is_awaited(1, 2);
+        exiting.is_gone(2);
+        exiting.settle();
+        exiting.is_awaited(1, 2);
+        exiting.parent_is_gone(1);
+        exiting.settle();
+        assert!(lock(&exiting.known).awaited.is_empty());
+    }
+
+    #[test]
+    fn nobody_waits_for_a_stopped_deputy() {
+        let exiting = Exiting::default();
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        process::kill(child.id(), libc::SIGSTOP).unwrap();
+        while !proc::is_stopped(child.id()) {
+            std::thread::yield_now();
+        }
+        exiting.ends(child.id());
+        exiting.is_awaited(child.id(), 2);
+        exiting.settle();
+        assert!(child.try_wait().unwrap().is_none());
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+}

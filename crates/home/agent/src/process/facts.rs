@@ -1,0 +1,239 @@
+//! Invalidates a node's cached results of `getppid`, `prlimit` and `uname`.
+//!
+//! A guest's parent may exit, and another process may change its limits (`prlimit --pid`) or the host name.
+//! The link checks for such changes before each frame, so the node is notified before any guest could learn
+//! of them in another way. A value that cannot be watched is invalidated immediately, before the reply, so
+//! the node does not cache it.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_abi::syscalls::nr;
+use afield_home_sys::proc;
+use afield_home_sys::process::read_limit;
+use afield_home_sys::thread::lock;
+use afield_link::invalidation;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+/// Maximum number of watched parents, and of watched limits. Checking one takes a fraction of a microsecond.
+const WATCHED_MAX: usize = 64;
+
+/// Files that report `POLLPRI` after the host or domain name is set in any namespace.
+const NAMES: [&str; 2] = ["/proc/sys/kernel/hostname", "/proc/sys/kernel/domainname"];
+
+/// Watches the parent pids, resource limits and host names that a session's node has cached.
+#[derive(Debug, Default)]
+pub struct Facts {
+    any: AtomicBool,
+    watched: Mutex<Watched>,
+}
+
+#[derive(Debug, Default)]
+struct Watched {
+    /// A guest has queried a value that cannot be watched.
+    doubtful: bool,
+    /// The host and domain name files with their contents, for processes in the agent's UTS namespace.
+    names: Vec<(File, String)>,
+    /// Pidfds of the guests' parents, by pid.
+    parents: HashMap<u32, OwnedFd>,
+    /// Soft and hard limits, by pid and `RLIMIT_*`.
+    limits: HashMap<(u32, u32), (u64, u64)>,
+}
+
+impl Facts {
+    /// Starts watching the value that a system call queries. Called before the deputy executes the call.
+    pub fn asked(&self, pid: u32, number: u32, arguments: [u64; 6]) {
+        let watch = match number {
+            nr::UNAME => Watched::names,
+            nr::GETPPID => Watched::parent,
+            nr::PRLIMIT64 => Watched::limit,
+            _ => return,
+        };
+        let mut watched = lock(&self.watched);
+        if watch(&mut watched, pid, arguments[1] as u32).is_none() {
+            watched.doubtful = true;
+        }
+        self.any.store(true, Ordering::Release);
+    }
+
+    /// Extends a parent's watched limits to its new child. Called before the node is notified of the fork.
+    pub fn forked(&self, parent: u32, child: u32) {
+        if !self.any.load(Ordering::Acquire) {
+            return;
+        }
+        let mut watched = lock(&self.watched);
+        let of_parent = watched.limits.iter().filter(|((pid, _), _)| *pid == parent);
+        let of_child: Vec<_> = of_parent
+            .map(|((_, resource), limit)| ((child, *resource), *limit))
+            .collect();
+        watched.limits.extend(of_child);
+        watched.doubtful |= watched.limits.len() > WATCHED_MAX;
+    }
+
+    /// Appends an invalidation to `changes` if a watched value has changed.
+    pub fn piggyback(&self, changes: &mut Vec<u8>) {
+        if !self.any.load(Ordering::Acquire) {
+            return;
+        }
+        let mut watched = lock(&self.watched);
+        // If the invalidation does not fit, it is sent with the next frame.
+        if watched.has_changed() && invalidation::append_facts(changes).is_ok() {
+            *watched = Watched::default();
+            self.any.store(false, Ordering::Release);
+        }
+    }
+}
+
+impl Watched {
+    fn names(&mut self, pid: u32, _: u32) -> Option<()> {
+        let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/uts")).ok();
+        (namespace(&pid.to_string())? == namespace("self")?).then_some(())?;
+        if self.names.is_empty() {
+            // Open before reading, so that no change is missed.
+            let open = |path| File::open(path).and_then(|file| Ok((read(&file)?, file)));
+            let names = NAMES
+                .iter()
+                .map(|path| open(path).map(|(text, file)| (file, text)));
+            self.names = names.collect::<Result<_, _>>().ok()?;
+        }
+        Some(())
+    }
+
+    fn parent(&mut self, pid: u32, _: u32) -> Option<()> {
+        let parent = parent_of(pid)?;
+        if !self.parents.contains_key(&parent) {
+            let process = pidfd_open(Pid::from_raw(parent as i32)?, PidfdFlags::empty()).ok()?;
+            // Check again: the parent may have exited and its pid been reused.
+            (parent_of(pid)? == parent && self.parents.len() < WATCHED_MAX).then_some(())?;
+            self.parents.insert(parent, process);
+        }
+        Some(())
+    }
+
+    fn limit(&mut self, pid: u32, resource: u32) -> Option<()> {
+        let limit = read_limit(pid, resource).ok()?;
+        self.limits.insert((pid, resource), limit);
+        (self.limits.len() <= WATCHED_MAX).then_some(())
+    }
+
+    fn has_changed(&mut self) -> bool {
+        let mut is_same = !self.doubtful;
+        self.limits
+            .retain(|(pid, resource), known| match read_limit(*pid, *resource) {
+                Ok(limit) => {
+                    is_same &= limit == *known;
+                    true
+                }
+                Err(libc::ESRCH) => false,
+                Err(_) => {
+                    is_same = false;
+                    false
+                }
+            });
+        let names = self
+            .names
+            .iter()
+            .map(|(name, _)| PollFd::new(name, PollFlags::PRI));
+        let parents = self
+            .parents
+            .values()
+            .map(|process| PollFd::new(process, PollFlags::IN));
+        let mut polled: Vec<_> = names.chain(parents).collect();
+        let at_once = Timespec::default();
+        if !polled.is_empty() && poll(&mut polled, Some(&at_once)) != Ok(0) {
+            let (names, parents) = polled.split_at(self.names.len());
+            is_same &= parents.iter().all(|parent| parent.revents().is_empty());
+            is_same &= names.iter().zip(&self.names).all(|(polled, (file, known))| {
+                polled.revents().is_empty() || read(file).is_ok_and(|text| text == *known)
+            });
+        }
+        !is_same
+    }
+}
+
+/// Reads the contents of a one-line file.
+fn read(file: &File) -> std::io::Result<String> {
+    let mut text = [0; 256];
+    let length = file.read_at(&mut text, 0)?;
+    Ok(String::from_utf8_lossy(&text[..length]).into_owned())
+}
+
+/// Returns a process's parent, if it is visible in the agent's pid namespace.
+fn parent_of(pid: u32) -> Option<u32> {
+    let parent = proc::stat_field(pid, 4)?.parse().ok()?;
+    (parent != 0).then_some(parent)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Child, Command, Stdio};
+
+    use super::*;
+
+    fn says(facts: &Facts) -> bool {
+        let mut changes = Vec::new();
+        facts.piggyback(&mut changes);
+        invalidation::decode(&changes).unwrap().facts
+    }
+
+    /// Spawns a process that runs until its stdin is closed.
+    fn waiting() -> Child {
+        let mut command = Command::new("cat");
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
+        command.spawn().unwrap()
+    }
+
+    #[test]
+    fn a_limit_that_somebody_sets_is_told_once() {
+        let facts = Facts::default();
+        let mut child = waiting();
+        let resource = libc::RLIMIT_NPROC;
+        let limit = read_limit(child.id(), resource).unwrap();
+        facts.asked(child.id(), nr::PRLIMIT64, [0, resource.into(), 0, 1, 0, 0]);
+        assert!(!says(&facts) && !says(&facts));
+        let text = format!("--nproc={}:", limit.0.min(1 << 20) - 1);
+        let set = Command::new("prlimit")
+            .args(["--pid", &child.id().to_string(), &text])
+            .status();
+        if set.is_ok_and(|status| status.success()) {
+            assert!(says(&facts) && !says(&facts));
+        }
+        drop(child.stdin.take());
+        child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_parent_s_end_is_told() {
+        let facts = Facts::default();
+        let mut parent = Command::new("sh")
+            .args(["-c", "sleep 60 & echo $!; read x; kill $!"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut line = String::new();
+        std::io::BufRead::read_line(
+            &mut std::io::BufReader::new(parent.stdout.take().unwrap()),
+            &mut line,
+        )
+        .unwrap();
+        facts.asked(line.trim().parse().unwrap(), nr::GETPPID, [0; 6]);
+        facts.asked(std::process::id(), nr::UNAME, [0; 6]);
+        assert!(!says(&facts));
+        drop(parent.stdin.take());
+        parent.wait().unwrap();
+        assert!(says(&facts) && !says(&facts));
+    }
+
+    #[test]
+    fn what_cannot_be_watched_is_doubted() {
+        let facts = Facts::default();
+        facts.asked(u32::MAX >> 1, nr::GETPPID, [0; 6]);
+        assert!(says(&facts) && !says(&facts));
+    }
+}

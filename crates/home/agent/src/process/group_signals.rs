@@ -1,0 +1,120 @@
+//! Forwards signals that home's kernel sends to a whole process group, such as those from a terminal.
+//!
+//! The kernel makes the signal pending for all members before any of them runs, but deputies report it one by
+//! one as they are scheduled. A guest could then see another's exit (through a pipe between them) before its
+//! own signal. On the first report, the signal is therefore forwarded to all members for which it is pending.
+
+use std::sync::Arc;
+
+use afield_home_sys::thread::lock;
+use rustix::process::Pid;
+
+use super::deputies::DeputyEntry;
+use crate::session::{Session, SessionError};
+
+/// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
+const BY_THE_KERNEL: i32 = 0x80;
+
+/// Terminal signals that kill most programs and that no later signal cancels.
+const FATAL: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP];
+
+impl Session {
+    /// Forwards a signal received by a deputy to its guest.
+    pub(crate) fn pass_signal(&self, deputy: &Arc<DeputyEntry>, info: Vec<u8>) -> Result<(), SessionError> {
+        let word = |at: usize| {
+            let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
+            bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
+        };
+        let (signal, code) = (word(0), word(8));
+        if self.is_for_home(deputy, signal)? {
+            return Ok(());
+        }
+        if !FATAL.contains(&signal) {
+            return Ok(self.node.signal(deputy.pid, info)?);
+        }
+        // Already forwarded. The kernel also merges multiple pending instances of a signal.
+        if lock(&deputy.status).foretold.remove(&signal) {
+            return Ok(());
+        }
+        if code == BY_THE_KERNEL {
+            for other in self.with_the_same_pending(deputy, signal) {
+                let is_told = {
+                    let mut status = lock(&other.status);
+                    // For a migrating guest, the signal is buffered when its deputy reports it.
+                    status.news.is_none() && status.foretold.insert(signal)
+                };
+                if is_told {
+                    self.node.signal(other.pid, info.clone())?;
+                }
+            }
+        }
+        Ok(self.node.signal(deputy.pid, info)?)
+    }
+
+    fn with_the_same_pending(&self, deputy: &Arc<DeputyEntry>, signal: i32) -> Vec<Arc<DeputyEntry>> {
+        let Some(group) = group_of(deputy.pid) else {
+            return Vec::new();
+        };
+        let mut others = self.all_deputies();
+        others.retain(|other| {
+            other.pid != deputy.pid && group_of(other.pid) == Some(group) && is_pending(other.pid, signal)
+        });
+        others
+    }
+}
+
+fn group_of(pid: u32) -> Option<Pid> {
+    let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
+    rustix::process::getpgid(Some(pid)).ok()
+}
+
+/// Returns whether `signal` is pending for a process that is not stopped.
+fn is_pending(pid: u32, signal: i32) -> bool {
+    pending(pid).is_some_and(|signals| signals >> (signal - 1) & 1 != 0)
+}
+
+/// Returns the mask of signals pending for a process or its main thread, or `None` if it is stopped or gone.
+pub(crate) fn pending(pid: u32) -> Option<u64> {
+    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
+    let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
+    let signals = |name| u64::from_str_radix(value(name)?.trim(), 16).ok();
+    let runs = !value("State:")?.trim_start().starts_with(['T', 't', 'Z', 'X']);
+    runs.then_some(signals("ShdPnd:")? | signals("SigPnd:")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn what_is_pending_is_seen_unless_its_process_is_stopped() {
+        let script = "import signal, sys\nsignal.pthread_sigmask(signal.SIG_BLOCK, [2])\nprint(flush=True)\nsys.stdin.read()";
+        let mut child = Command::new("python3")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let pid = child.id();
+        let send = |signal| {
+            let pid = Pid::from_raw(pid as i32).unwrap();
+            rustix::process::kill_process(pid, signal).unwrap();
+        };
+        let pending = || (is_pending(pid, libc::SIGINT), is_pending(pid, libc::SIGQUIT));
+        assert_eq!(pending(), (false, false));
+        send(rustix::process::Signal::INT);
+        assert_eq!(pending(), (true, false));
+        send(rustix::process::Signal::STOP);
+        while pending().0 {}
+        send(rustix::process::Signal::CONT);
+        while !pending().0 {}
+        assert_eq!(group_of(pid), group_of(std::process::id()));
+        drop(child.stdin.take());
+        child.wait().unwrap();
+        assert_eq!((group_of(pid), pending()), (None, (false, false)));
+    }
+}

@@ -1,0 +1,9 @@
+//! The agent's state for each guest and its deputy.
+
+pub(crate) mod deputies;
+pub(crate) mod exiting;
+pub(crate) mod facts;
+mod group_signals;
+pub(crate) mod placeholders;
+pub(crate) mod shared;
+pub(crate) mod spares;

@@ -1,0 +1,53 @@
+//! Blocks the migration of a guest while descriptors from another guest may be in flight to it.
+//!
+//! The node retains such a descriptor, and only a placeholder travels through home's socket. Received
+//! anywhere else, the placeholder is an empty memfd.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_link::message::{self, Passed};
+use afield_link::migration::Refusal;
+use afield_link::wire::WireError;
+
+/// Tracks whether placeholders for a node's descriptors may be queued in sockets at home.
+#[derive(Debug, Default)]
+pub(crate) struct StandIns {
+    were_sent: AtomicBool,
+}
+
+impl StandIns {
+    /// Checks a guest's outgoing messages for placeholder descriptors.
+    pub(crate) fn note(&self, data: &[u8]) -> Result<(), WireError> {
+        let (_, objects) = message::decode_outgoing(data)?;
+        if objects.iter().any(|object| matches!(object, Passed::InFlight(_))) {
+            self.were_sent.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Refuses to migrate a stopped guest that may still receive a placeholder descriptor. The kernel shows
+    /// how many descriptors are queued in a socket, but not which.
+    pub(crate) fn check(&self, pid: u32) -> Result<(), Refusal> {
+        if !self.were_sent.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        match has_unreceived_descriptors(pid) {
+            true => Err(Refusal::temporary(
+                "descriptors that its node may hold are queued in one of its sockets; it can move when it has received them",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Whether descriptors wait in a socket of a process.
+pub(crate) fn has_unreceived_descriptors(pid: u32) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fdinfo")).into_iter().flatten();
+    let has_descriptors = |text: String| {
+        let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
+        count.is_some_and(|count| count.trim() != "0")
+    };
+    let mut texts = files.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
+    texts.any(has_descriptors)
+}

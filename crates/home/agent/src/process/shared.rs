@@ -1,0 +1,112 @@
+//! Descriptors held at home that guests pass to each other.
+//!
+//! Guests can pass a descriptor over a node-local socket that home cannot see. Before the message is sent,
+//! the sender's deputy gives the agent a duplicate, and the agent passes a duplicate to each deputy whose
+//! guest uses it.
+
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+
+use afield_home_sys::thread::lock;
+use afield_proto::messages::ToDeputy;
+
+use super::deputies::DeputyEntry;
+use crate::session::streams::Holder;
+use crate::session::{Outstanding, Session, SessionError};
+
+/// Maximum number of shared descriptors per node.
+const OBJECTS_MAX: usize = 16384;
+
+/// The agent's duplicates of descriptors passed between guests, by handle.
+#[derive(Debug, Default)]
+pub struct SharedObjects {
+    objects: Mutex<HashMap<u64, OwnedFd>>,
+}
+
+impl SharedObjects {
+    /// Returns whether no descriptors are shared, which is the common case.
+    pub fn is_empty(&self) -> bool {
+        lock(&self.objects).is_empty()
+    }
+
+    /// Closes the duplicate of a handle that no guest holds any longer.
+    pub fn remove(&self, handle: u64) {
+        lock(&self.objects).remove(&handle);
+    }
+
+    fn copy(&self, handle: u64) -> Option<OwnedFd> {
+        lock(&self.objects).get(&handle)?.try_clone().ok()
+    }
+}
+
+impl Session {
+    /// Obtains a duplicate from the deputy for a handle that its guest is about to pass on.
+    pub(crate) fn share(&self, deputy: &Arc<DeputyEntry>, id: u64, handle: u64) -> Result<(), SessionError> {
+        {
+            let objects = lock(&self.shared.objects);
+            if objects.contains_key(&handle) {
+                drop(objects);
+                return self.complete_operation(id);
+            }
+            if objects.len() >= OBJECTS_MAX {
+                drop(objects);
+                return self.fail_operation(id, libc::ETOOMANYREFS);
+            }
+        }
+        self.streams.hold(handle, Holder::Agent);
+        self.pending
+            .insert(id, Outstanding::Share(Arc::clone(deputy), handle))?;
+        self.tell(deputy, id, &ToDeputy::Share { handle }, None)
+    }
+
+    /// Stores the duplicate descriptor that a deputy has sent for sharing.
+    pub(crate) fn keep_shared(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        result: Result<(), i32>,
+        descriptor: Option<OwnedFd>,
+    ) -> Result<(), SessionError> {
+        let handle = self.pending.with(id, |what| match what {
+            Some(Outstanding::Share(of, handle)) if Arc::ptr_eq(of, deputy) => Some(Some(*handle)),
+            // The requested stream has been closed.
+            Some(Outstanding::Stream(of, _)) if Arc::ptr_eq(of, deputy) => Some(None),
+            _ => None,
+        });
+        let Some(handle) = handle else {
+            tracing::warn!(
+                pid = deputy.pid,
+                id,
+                "a deputy shared an object that was not requested"
+            );
+            return Ok(());
+        };
+        self.pending.remove(id);
+        let Some(handle) = handle else {
+            return Ok(());
+        };
+        match (result, descriptor) {
+            (Ok(()), Some(descriptor)) => {
+                lock(&self.shared.objects).insert(handle, descriptor);
+                lock(&deputy.status).lent.insert(handle);
+                self.complete_operation(id)
+            }
+            (Ok(()), None) => self.fail_operation(id, libc::EBADF),
+            (Err(errno), _) => self.fail_operation(id, errno),
+        }
+    }
+
+    /// Sends a deputy the descriptor for `handle`, if the handle is shared and the deputy lacks it.
+    pub(crate) fn lend(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+        if lock(&deputy.status).lent.contains(&handle) {
+            return Ok(());
+        }
+        let Some(copy) = self.shared.copy(handle) else {
+            return Ok(());
+        };
+        lock(&deputy.status).lent.insert(handle);
+        self.streams.hold(handle, Holder::Guest(deputy.pid));
+        self.tell(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
+    }
+}

@@ -1,0 +1,437 @@
+//! Pre-forked deputies for guests on high-latency nodes.
+//!
+//! Home's kernel chooses the pid of a guest's child, so each fork would cost a round trip. Once such a guest
+//! has forked, its deputy therefore creates *spares*: deputies for future children (`deputy::spares`). Home
+//! sends their pids to the node, which forks without asking and reports it afterwards ([`Home::forked`]).
+//! Spares have spares of their own, since a subshell often forks before home could know that it exists.
+//!
+//! Only the node decides whether a spare is used, so there is no race: home recalls spares, and the node
+//! returns the unused ones. Home terminates spares unilaterally only while their guest is stopped or blocked
+//! in a forwarded call, and notifies the node before the call's reply. It does so for calls that would notice
+//! an extra child, and for calls that change inherited state in a way that a spare cannot follow. The node
+//! uses no spares for multithreaded guests, so no other thread can fork meanwhile.
+//!
+//! [`Home::forked`]: afield_link::control::Home::forked
+
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_abi::syscalls::nr;
+use afield_home_sys::thread::lock;
+use afield_link::wire::{CallHeader, HandleHeader, HandleOp};
+use afield_proto::messages::ToDeputy;
+
+use super::deputies::DeputyEntry;
+use crate::session::requests::changes_rights;
+use crate::session::{Session, SessionError};
+
+/// Minimum round-trip time for pre-forking. Below it, a round trip is cheaper than processes that may go
+/// unused.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
+
+/// Number of latency samples required before pre-forking, since the first ones are inflated on a busy
+/// machine.
+const ROUND_TRIPS_MIN: u64 = 10;
+
+/// Initial number of pre-forked deputies per guest.
+const WINDOW: u32 = 2;
+
+/// Maximum number of pre-forked deputies per guest.
+const WINDOW_MAX: u32 = 8;
+
+/// Maximum generations of pre-forked deputies below a guest's own. Each has at most one child.
+const DEPTH_MAX: usize = 2;
+
+/// Maximum number of pre-forked deputies per session.
+const SPARES_MAX: usize = 64;
+
+/// Time after which unused pre-forked deputies are terminated.
+const IDLE_MAX: Duration = Duration::from_secs(2);
+
+/// A session's pre-forked deputies.
+#[derive(Debug, Default)]
+pub struct Spares {
+    by_pid: Mutex<HashMap<u32, Spare>>,
+    /// The [sequence number](Spare::number) of the next pre-forked deputy.
+    numbers: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Spare {
+    deputy: Arc<DeputyEntry>,
+    /// Sequence number. The node uses a parent's pre-forked deputies in this order.
+    number: u64,
+    /// Time at which the deputy was pre-forked or last recalled.
+    since: Instant,
+}
+
+/// The pre-forking state of a parent deputy.
+#[derive(Debug, Default)]
+pub struct Owner {
+    /// Generation, incremented whenever the pre-forked deputies are terminated. Deputies from older
+    /// generations are not used.
+    round: u64,
+    /// Number of pre-forked deputies requested but not yet created.
+    asked: u32,
+    /// Target number of pre-forked deputies; 0 before the first fork.
+    window: u32,
+    /// Time of the last fork that needed a round trip to home.
+    asked_last: Option<Instant>,
+    /// Every pre-forked deputy, not only the first, gets one of its own, because a child or sibling had to
+    /// fork without one.
+    deep: bool,
+    /// Pre-forking is disabled for this process.
+    never: bool,
+}
+
+impl Owner {
+    /// Inherits the pre-forking flags of the parent process.
+    pub fn inherit(&mut self, parents: &Self) {
+        self.never |= parents.never;
+        self.deep |= parents.deep;
+    }
+}
+
+/// Removes and returns a process's pre-forked deputies, recursively.
+fn take_all_of(spares: &mut HashMap<u32, Spare>, owner: u32) -> Vec<Spare> {
+    let mut taken: Vec<Spare> = Vec::new();
+    let mut owners = vec![owner];
+    while let Some(owner) = owners.pop() {
+        let own = spares.extract_if(|_, spare| spare.deputy.parent == Some(owner));
+        for (pid, spare) in own {
+            owners.push(pid);
+            taken.push(spare);
+        }
+    }
+    taken
+}
+
+/// Returns how many generations a pre-forked deputy is below its guest; 0 for a guest.
+fn depth_of(spares: &HashMap<u32, Spare>, pid: u32) -> usize {
+    let parent = |pid: &u32| spares.get(pid).and_then(|spare| spare.deputy.parent);
+    std::iter::successors(Some(pid), parent).count() - 1
+}
+
+impl Session {
+    /// Records a fork for which no pre-forked deputy was available. Returns `false` if the guest forks too
+    /// rarely to need any.
+    pub(crate) fn lacks_spare(&self, owner: &DeputyEntry) -> bool {
+        let (is_first, is_frequent) = {
+            let status = &mut *lock(&owner.status);
+            let of_owner = &mut status.spares;
+            let before = of_owner.asked_last.replace(Instant::now());
+            of_owner.window = (of_owner.window * 2).min(WINDOW_MAX);
+            let is_seldom = before.is_some_and(|before| before.elapsed() >= IDLE_MAX);
+            (status.made == 0, !is_seldom || of_owner.window > 0)
+        };
+        if is_first && let Some(parent) = owner.parent.and_then(|parent| self.deputy(parent)) {
+            lock(&parent.status).spares.deep = true;
+        }
+        is_frequent
+    }
+
+    /// Requests pre-forked deputies for a guest that has forked, if its node has high latency.
+    pub(crate) fn want_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+        let link = self.writer.status();
+        let is_far = link.is_some_and(|link| {
+            let least = link.round_trip.map(|(_, least)| least);
+            link.round_trip_count >= ROUND_TRIPS_MIN && least >= Some(ROUND_TRIP_MIN)
+        });
+        match is_far {
+            true => self.prepare_spares(owner),
+            false => Ok(()),
+        }
+    }
+
+    /// Requests pre-forked deputies for a guest, regardless of latency.
+    pub(crate) fn prepare_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+        self.ask_for_spares(&lock(&self.spares.by_pid), owner)
+    }
+
+    fn ask_for_spares(
+        &self,
+        spares: &HashMap<u32, Spare>,
+        owner: &Arc<DeputyEntry>,
+    ) -> Result<(), SessionError> {
+        let depth = depth_of(spares, owner.pid);
+        let mut own: Vec<_> = spares
+            .values()
+            .filter(|spare| spare.deputy.parent == Some(owner.pid))
+            .collect();
+        own.sort_unstable_by_key(|spare| spare.number);
+        let (missing, round, deep) = {
+            let status = &mut *lock(&owner.status);
+            if status.spares.never || status.ending || status.news.is_some() {
+                return Ok(());
+            }
+            let of_owner = &mut status.spares;
+            of_owner.window = of_owner.window.max(WINDOW);
+            let wanted = if depth == 0 { of_owner.window } else { 1 };
+            let room = SPARES_MAX.saturating_sub(spares.len()) as u32;
+            let missing = wanted.saturating_sub(own.len() as u32 + of_owner.asked).min(room);
+            of_owner.asked += missing;
+            (missing, of_owner.round, of_owner.deep)
+        };
+        for _ in 0..missing {
+            self.tell(owner, round, &ToDeputy::Prepare, None)?;
+        }
+        if depth < DEPTH_MAX {
+            let with_own = if deep { own.len() } else { 1 };
+            for spare in own.iter().take(with_own) {
+                self.ask_for_spares(spares, &spare.deputy)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Registers a deputy that `owner`, which may itself be a spare, has pre-forked.
+    pub(crate) fn spare_made(
+        &self,
+        owner: &Arc<DeputyEntry>,
+        round: u64,
+        result: Result<u32, i32>,
+        channel: Option<OwnedFd>,
+    ) -> Result<(), SessionError> {
+        let mut spares = lock(&self.spares.by_pid);
+        {
+            let mut status = lock(&owner.status);
+            // The parent has already been asked to terminate this generation.
+            if status.spares.round != round {
+                return Ok(());
+            }
+            status.spares.asked = status.spares.asked.saturating_sub(1);
+            status.spares.never |= result.is_err();
+        }
+        let (Ok(pid), Some(channel)) = (result, channel) else {
+            return Ok(());
+        };
+        let spare = DeputyEntry::of_child(owner, pid, Some(owner.pid), channel);
+        spare.set_listener(self.number);
+        let spare = Arc::new(spare);
+        self.poller.add(&spare)?;
+        let since = Instant::now();
+        let number = self.spares.numbers.fetch_add(1, Ordering::Relaxed);
+        let deputy = spare;
+        spares.insert(
+            pid,
+            Spare {
+                deputy,
+                number,
+                since,
+            },
+        );
+        self.node.spare(owner.pid, pid)?;
+        self.ask_for_spares(&spares, owner)
+    }
+
+    /// Activates a pre-forked deputy whose pid the node has used for a fork.
+    pub(crate) fn forked_ahead(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
+        let spare = {
+            let mut spares = lock(&self.spares.by_pid);
+            match spares.get(&pid) {
+                Some(spare) if spare.deputy.parent == Some(parent) => spares.remove(&pid),
+                Some(_) => None,
+                // The spare or its parent may have been killed.
+                None if self.deputy(pid).is_none() => return Ok(self.node.kill(pid)?),
+                None => None,
+            }
+        };
+        let Some(spare) = spare else {
+            return Err(SessionError::Violation(format!(
+                "{pid} is not a spare deputy of {parent}"
+            )));
+        };
+        let Some(parent) = self.deputy(parent) else {
+            return Ok(self.node.kill(pid)?);
+        };
+        let child = spare.deputy;
+        // The channel is added to the event loop again as that of a regular deputy.
+        self.poller.remove(&child);
+        child.begin();
+        self.streams.forked_at_once(parent.pid, pid);
+        self.enter_child(&parent, &child)?;
+        // `Begin` must reach the deputy before any request for the guest and before any later signal.
+        self.tell(&child, 0, &ToDeputy::Begin, None)?;
+        self.exiting.is_settling(parent.pid, pid);
+        self.tell(&parent, 0, &ToDeputy::Activate { pid }, None)?;
+        self.want_spares(&parent)?;
+        self.want_spares(&child)
+    }
+
+    /// Terminates a pre-forked deputy that the node returns unused. Returns `false` if there is no such
+    /// deputy.
+    pub(crate) fn give_back_spare(&self, parent: u32, pid: u32) -> Result<bool, SessionError> {
+        let mut spares = lock(&self.spares.by_pid);
+        if spares
+            .get(&pid)
+            .is_none_or(|spare| spare.deputy.parent != Some(parent))
+        {
+            return Ok(false);
+        }
+        let spare = spares.remove(&pid);
+        self.forget_spares(&mut spares, pid)?;
+        let owner = spares.get(&parent).map(|owner| Arc::clone(&owner.deputy));
+        if let Some(owner) = owner.or_else(|| self.deputy(parent)) {
+            self.tell(&owner, 0, &ToDeputy::EndSpare { pid }, None)?;
+        }
+        drop(spare);
+        Ok(true)
+    }
+
+    /// Terminates the pre-forked deputies of a guest that is stopped or waiting for home.
+    pub(crate) fn end_spares(&self, owner: &DeputyEntry) -> Result<(), SessionError> {
+        let mut spares = lock(&self.spares.by_pid);
+        let own = take_all_of(&mut spares, owner.pid);
+        {
+            let mut status = lock(&owner.status);
+            if own.is_empty() && status.spares.asked == 0 {
+                return Ok(());
+            }
+            status.spares.round += 1;
+            status.spares.asked = 0;
+        }
+        self.node.spares_end(owner.pid)?;
+        self.tell(owner, 0, &ToDeputy::EndSpares, None)
+    }
+
+    /// Terminates a guest's pre-forked deputies if they would conflict with its system call.
+    pub(crate) fn end_spares_for(&self, deputy: &DeputyEntry, call: &CallHeader) -> Result<(), SessionError> {
+        let [first, second, third] = [0, 1, 2].map(|index: usize| call.arguments[index].get());
+        let counted = u64::from(libc::RLIMIT_NPROC);
+        match call.number.get() {
+            // The guest would wait for its spares.
+            nr::WAIT4 | nr::WAITID => {}
+            // Spares would stay in the old session or retain the old credentials.
+            nr::SETSID | nr::VHANGUP | nr::CHROOT | nr::PERSONALITY => {}
+            number if changes_rights(number) => {}
+            // Spares count toward `RLIMIT_NPROC`.
+            number
+                if number == nr::SETRLIMIT && first == counted
+                    || number == nr::PRLIMIT64 && second == counted && third != 0 =>
+            {
+                lock(&deputy.status).spares.never = true;
+                self.recall_spares(Duration::ZERO)?;
+            }
+            _ => return Ok(()),
+        }
+        self.end_spares(deputy)
+    }
+
+    /// Terminates a guest's pre-forked deputies if an ioctl changes its controlling terminal.
+    pub(crate) fn end_spares_for_operation(
+        &self,
+        deputy: &DeputyEntry,
+        operation: &HandleHeader,
+    ) -> Result<(), SessionError> {
+        let leaves_terminal = HandleOp::from_wire(operation.op.get()) == Some(HandleOp::Ioctl)
+            && [libc::TIOCNOTTY, libc::TIOCSCTTY].contains(&(operation.argument.get() as libc::Ioctl));
+        match leaves_terminal {
+            true => self.end_spares(deputy),
+            false => Ok(()),
+        }
+    }
+
+    /// Forgets the pre-forked children of a deputy that is exiting or has exited. They exit on their own.
+    pub(crate) fn forget_spares_of(&self, pid: u32) -> Result<(), SessionError> {
+        self.forget_spares(&mut lock(&self.spares.by_pid), pid)
+    }
+
+    fn forget_spares(&self, spares: &mut HashMap<u32, Spare>, owner: u32) -> Result<(), SessionError> {
+        match take_all_of(spares, owner).is_empty() {
+            true => Ok(()),
+            false => Ok(self.node.spares_end(owner)?),
+        }
+    }
+
+    /// Returns the pre-forked deputy with this pid.
+    pub(crate) fn spare(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
+        let spares = lock(&self.spares.by_pid);
+        spares.get(&pid).map(|spare| Arc::clone(&spare.deputy))
+    }
+
+    /// Returns whether a deputy whose channel has closed was pre-forked and unassigned. If the node has used
+    /// it meanwhile, that guest is killed.
+    pub(crate) fn has_lost_spare(&self, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
+        let is_one = self
+            .spare(deputy.pid)
+            .is_some_and(|spare| Arc::ptr_eq(&spare, deputy));
+        if is_one {
+            self.poller.remove(deputy);
+            self.node.recall_spares(deputy.parent.unwrap_or_default())?;
+        }
+        Ok(is_one)
+    }
+
+    /// Recalls pre-forked deputies that have been unused for `IDLE_MAX`.
+    pub(crate) fn recall_idle_spares(&self) -> Result<(), SessionError> {
+        self.recall_spares(IDLE_MAX)
+    }
+
+    /// Recalls the pre-forked deputies of guests that have used none for `idle`.
+    fn recall_spares(&self, idle: Duration) -> Result<(), SessionError> {
+        let mut spares = lock(&self.spares.by_pid);
+        let mut owners: HashMap<u32, bool> = HashMap::new();
+        for spare in spares.values() {
+            let owner = spare.deputy.parent.unwrap_or_default();
+            if !spares.contains_key(&owner) {
+                *owners.entry(owner).or_insert(true) &= spare.since.elapsed() >= idle;
+            }
+        }
+        for (owner, _) in owners.into_iter().filter(|(_, is_idle)| *is_idle) {
+            self.node.recall_spares(owner)?;
+            if let Some(owner) = self.deputy(owner) {
+                lock(&owner.status).spares.window = 0;
+            }
+            for spare in spares
+                .values_mut()
+                .filter(|spare| spare.deputy.parent == Some(owner))
+            {
+                spare.since = Instant::now();
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use afield_proto::channel::Incoming;
+
+    use super::*;
+    use crate::stats::explain::Job;
+
+    #[test]
+    fn spares_go_with_those_below_them() {
+        let job = Job::new(1, None);
+        let spare = |(pid, parent)| {
+            let (channel, _) = UnixStream::pair().unwrap();
+            let incoming = Incoming::default();
+            let deputy = DeputyEntry::new(pid, Arc::clone(&job), Some(parent), channel.into(), incoming);
+            let (deputy, since) = (Arc::new(deputy), Instant::now());
+            let number = pid.into();
+            (
+                pid,
+                Spare {
+                    deputy,
+                    number,
+                    since,
+                },
+            )
+        };
+        let mut spares: HashMap<u32, Spare> = [(2, 1), (3, 1), (4, 2), (5, 4), (7, 6)].map(spare).into();
+        assert_eq!([1, 2, 4, 5].map(|pid| depth_of(&spares, pid)), [0, 1, 2, 3]);
+        let mut taken: Vec<u32> = take_all_of(&mut spares, 2)
+            .iter()
+            .map(|spare| spare.deputy.pid)
+            .collect();
+        taken.sort_unstable();
+        assert_eq!(taken, [4, 5]);
+        assert_eq!(take_all_of(&mut spares, 1).len(), 2);
+        assert!(spares.contains_key(&7));
+    }
+}

@@ -1,0 +1,41 @@
+//! Whether a session has ended, and why.
+
+use std::sync::Mutex;
+
+use afield_home_sys::thread::lock;
+
+use super::deputy_table::LockedDeputies;
+
+/// Why a session ended.
+#[derive(Debug, Clone)]
+pub struct EndReason {
+    /// The cause, for users.
+    pub why: String,
+    /// The agent is shutting down, so jobs must not try to start again.
+    pub stopped: bool,
+}
+
+/// Keeps the first reason for which a session was ended.
+#[derive(Debug, Default)]
+pub struct EndState(Mutex<Option<EndReason>>);
+
+impl EndState {
+    /// Marks the session as ended. Returns false if it had ended before.
+    ///
+    /// The deputy table must be locked: every deputy is then either registered before the end, and dismissed
+    /// by the event loop, or refused after it.
+    pub fn set(&self, _deputies: &LockedDeputies<'_>, reason: EndReason) -> bool {
+        let mut state = lock(&self.0);
+        let is_first = state.is_none();
+        state.get_or_insert(reason);
+        is_first
+    }
+
+    pub fn reason(&self) -> Option<EndReason> {
+        lock(&self.0).clone()
+    }
+
+    pub fn is_set(&self) -> bool {
+        lock(&self.0).is_some()
+    }
+}

@@ -1,0 +1,422 @@
+//! A session's event loop: one thread that reads all deputy channels and forwards their messages to the link.
+
+use std::mem::MaybeUninit;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_abi::syscalls::nr;
+use afield_home_sys::thread::lock;
+use afield_link::frame::{Frame, Kind};
+use afield_link::wire;
+use afield_proto::channel::{ChannelError, Received};
+use afield_proto::messages::{FromDeputy, ToDeputy};
+use afield_proto::trips::Operation;
+use afield_rpc::CallError;
+
+use super::requests::changes_rights;
+use super::streams::canonical;
+use super::{Outstanding, Ready, Session, SessionError};
+use crate::process::deputies::DeputyEntry;
+
+/// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
+const WATCH_PERIOD: Duration = Duration::from_millis(100);
+
+/// Retry interval for stream updates that could not be sent.
+const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
+
+/// Interval at which the file service closes unused descriptors.
+const TRIM_PERIOD: Duration = Duration::from_secs(5);
+
+/// Maximum time to spend notifying deputies that the session has ended.
+pub(crate) const FAREWELL_MAX: Duration = Duration::from_secs(2);
+
+/// Interval between checks that every guest still has a deputy.
+const OWNERS_PERIOD: Duration = Duration::from_secs(15);
+
+const EVENTS: usize = 64;
+
+impl Session {
+    /// Runs the event loop until the session ends.
+    pub(crate) fn listen(self: &Arc<Self>) {
+        let mut watched = Instant::now();
+        let mut trimmed = Instant::now();
+        let mut owned = Instant::now();
+        while !self.is_over() {
+            let period = match self.deputies.count() {
+                _ if self.streams.is_unfinished() => UNFINISHED_PERIOD,
+                0 => TRIM_PERIOD,
+                _ => WATCH_PERIOD,
+            };
+            let result = self.listen_once(period).and_then(|()| {
+                if self.streams.is_unfinished() {
+                    self.hear_streams()?;
+                }
+                if watched.elapsed() >= WATCH_PERIOD {
+                    watched = Instant::now();
+                    self.watch_contact()?;
+                    self.watch()?;
+                    self.recall_idle_spares()?;
+                }
+                Ok(())
+            });
+            self.node.tick();
+            let result = result.and_then(|()| match owned.elapsed() >= OWNERS_PERIOD {
+                true => {
+                    owned = Instant::now();
+                    self.check_owners()
+                }
+                false => Ok(()),
+            });
+            if trimmed.elapsed() >= TRIM_PERIOD {
+                trimmed = Instant::now();
+                self.files.trim();
+            }
+            if let Err(error) = result {
+                self.end(&error);
+            }
+        }
+        self.say_farewell();
+    }
+
+    fn listen_once(self: &Arc<Self>, period: Duration) -> Result<(), SessionError> {
+        let mut events = [const { MaybeUninit::uninit() }; EVENTS];
+        for ready in self.poller.wait(&mut events, period)? {
+            let Ready::Deputy {
+                pid,
+                readable,
+                writable,
+            } = ready
+            else {
+                self.hear_streams()?;
+                continue;
+            };
+            // The deputy may have been removed since the wait returned.
+            let Some(deputy) = self.deputy(pid).or_else(|| self.spare(pid)) else {
+                continue;
+            };
+            if writable && self.flush(&deputy) {
+                self.poller.watch_writable(&deputy, false)?;
+                // Another thread may have queued output since the flush.
+                if deputy.has_pending() {
+                    self.poller.watch_writable(&deputy, true)?;
+                }
+            }
+            if readable {
+                self.hear(&deputy)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a deputy's queued output. Returns `true` if none remains.
+    fn flush(&self, deputy: &DeputyEntry) -> bool {
+        // Errors surface as EOF on the channel.
+        deputy.flush().unwrap_or(true)
+    }
+
+    /// Reads and handles pending messages from a deputy.
+    fn hear(self: &Arc<Self>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+        let mut incoming = lock(&deputy.incoming);
+        if deputy.listener() != self.number {
+            // The guest is migrating or has migrated.
+            return Ok(());
+        }
+        let received = match incoming.receive(deputy.channel(), false) {
+            Ok(received) => received,
+            Err(ChannelError::Io(_)) => Received::End,
+            Err(error) => return self.distrust(deputy, &error),
+        };
+        if received == Received::End {
+            drop(incoming);
+            if self.has_lost_spare(deputy)? {
+                return Ok(());
+            }
+            self.unregister_this(deputy);
+            return self.bury(deputy);
+        }
+        loop {
+            let frame = match incoming.next_frame() {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return Ok(()),
+                Err(error) => return self.distrust(deputy, &error),
+            };
+            match frame.kind {
+                Kind::CallReply | Kind::HandleReply => self.pass_reply(deputy, &frame)?,
+                Kind::Control => {
+                    let message: FromDeputy = match wire::decode(&frame.payload) {
+                        Ok(message) => message,
+                        Err(error) => return self.distrust(deputy, &error.into()),
+                    };
+                    let descriptor = match message.has_descriptor() {
+                        true => match incoming.take_descriptor() {
+                            Ok(descriptor) => Some(descriptor),
+                            Err(error) => return self.distrust(deputy, &error),
+                        },
+                        false => None,
+                    };
+                    self.hear_message(deputy, frame.id, message, descriptor)?;
+                }
+                kind => tracing::warn!(pid = deputy.pid, ?kind, "unexpected frame from a deputy"),
+            }
+        }
+    }
+
+    /// Drops a deputy that sent invalid data, which indicates tampering.
+    fn distrust(&self, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
+        tracing::warn!(pid = deputy.pid, %error, "dropping a deputy");
+        self.unregister_this(deputy);
+        self.bury(deputy)
+    }
+
+    fn pass_reply(&self, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Result<(), SessionError> {
+        let asked = self.pending.with(frame.id, |what| {
+            let (kind, of, operation) = match what? {
+                Outstanding::Call(of, operation) => (Kind::CallReply, of, *operation),
+                Outstanding::Handle(of, operation) => (Kind::HandleReply, of, *operation),
+                _ => return None,
+            };
+            (frame.kind == kind && Arc::ptr_eq(of, deputy)).then_some(operation)
+        });
+        let Some(operation) = asked else {
+            tracing::warn!(pid = deputy.pid, id = frame.id, "unsolicited reply from a deputy");
+            return Ok(());
+        };
+        if let Operation::Call(number) = operation
+            && changes_rights(number)
+        {
+            self.files.rights_changed(deputy.pid);
+        }
+        if let Operation::Call(nr::PRLIMIT64 | nr::SETRLIMIT) = operation {
+            self.streams.look_at_outputs(deputy.pid);
+        }
+        self.pending.remove(frame.id);
+        deputy.count_answer(operation, frame.payload.len());
+        self.streams.answered(frame.id);
+        Ok(self.writer.write_frame(frame.kind, frame.id, &[&frame.payload])?)
+    }
+
+    pub(crate) fn hear_message(
+        self: &Arc<Self>,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        message: FromDeputy,
+        descriptor: Option<std::os::fd::OwnedFd>,
+    ) -> Result<(), SessionError> {
+        let pid = deputy.pid;
+        let message = match &mut lock(&deputy.status).news {
+            Some(news) => match news.keep(message) {
+                Some(message) => message,
+                None => return Ok(()),
+            },
+            None => message,
+        };
+        match message {
+            FromDeputy::Forked(result) => return self.forked(deputy, id, result, descriptor),
+            FromDeputy::Spare(result) => self.spare_made(deputy, id, result, descriptor)?,
+            FromDeputy::Settled { pid: child } => {
+                self.exiting.has_settled(child);
+                self.node.settled(pid, child)?;
+            }
+            FromDeputy::Signal(info) => self.pass_signal(deputy, info)?,
+            FromDeputy::Announces => deputy.set_announced(descriptor),
+            FromDeputy::Watches => deputy.set_watching(descriptor),
+            FromDeputy::Told => {
+                deputy.has_told();
+                // Stream updates may have been waiting for this.
+                if self.streams.is_unfinished() {
+                    self.tell_streams()?;
+                }
+            }
+            FromDeputy::Released => {
+                let is_held = {
+                    let mut status = lock(&deputy.status);
+                    status.stopping = false;
+                    status.held = status.runs_while_stopped;
+                    status.held
+                };
+                if !is_held {
+                    self.node.release(pid)?;
+                }
+            }
+            FromDeputy::Ready { handle, events, look } => {
+                self.node.ready(pid, handle, events, look)?;
+            }
+            FromDeputy::Shared(result) => self.keep_shared(deputy, id, result, descriptor)?,
+            FromDeputy::ReadAhead(course) => self.begin_stream(deputy, id, course, descriptor)?,
+            FromDeputy::Connected { handle, local, own } => {
+                self.streams.connected(pid, handle, local.map(canonical), own);
+            }
+            FromDeputy::Inherited { handle } => self.streams.inherited(pid, handle),
+            FromDeputy::Done => self.streams.is_done(deputy),
+            FromDeputy::Locked(result) => self.finish_lock(id, result)?,
+            FromDeputy::Unlocked => self.finish_unlock(id)?,
+            FromDeputy::Reach { node } => {
+                let way = self.files.way_at_hand(node);
+                self.tell(deputy, 0, &ToDeputy::Reached(way.is_some()), way)?;
+            }
+            FromDeputy::Reaped { pid } => {
+                deputy.count_child(pid);
+                self.exiting.is_gone(pid);
+            }
+            // The thread that migrates the guest home reads this reply itself.
+            FromDeputy::Prepared(_) => {}
+            FromDeputy::Log(text) => tracing::warn!(pid, "{text}"),
+        }
+        Ok(())
+    }
+
+    fn forked(
+        &self,
+        parent: &Arc<DeputyEntry>,
+        id: u64,
+        result: Result<u32, i32>,
+        descriptor: Option<std::os::fd::OwnedFd>,
+    ) -> Result<(), SessionError> {
+        let Some(Outstanding::Fork {
+            deputy,
+            sibling,
+            wants_spares,
+            answer,
+        }) = self.pending.remove(id)
+        else {
+            return Ok(());
+        };
+        self.streams
+            .forked(id, result.ok().filter(|_| descriptor.is_some()));
+        if !Arc::ptr_eq(&deputy, parent) {
+            return Ok(());
+        }
+        let mut made = None;
+        let result = match (result, descriptor) {
+            (Ok(pid), Some(channel)) => {
+                let of = if sibling { parent.parent } else { Some(parent.pid) };
+                let child = Arc::new(DeputyEntry::of_child(parent, pid, of, channel));
+                self.enter_child(parent, &child)?;
+                if let (true, Some(of)) = (sibling, of.and_then(|of| self.deputy(of))) {
+                    self.tell(&of, 0, &ToDeputy::Born { pid }, None)?;
+                }
+                made = Some(child);
+                Ok(pid)
+            }
+            (Ok(_), None) => Err(libc::EAGAIN),
+            (Err(errno), _) => Err(errno),
+        };
+        // Request spares before the guest resumes, since its next call may be a wait for children.
+        if let (Some(child), true) = (made, wants_spares) {
+            self.want_spares(parent)?;
+            self.want_spares(&child)?;
+        }
+        Ok(answer.send(&result)?)
+    }
+
+    /// Registers the deputy of a guest's new child, which inherits its parent's state.
+    pub(crate) fn enter_child(
+        &self,
+        parent: &DeputyEntry,
+        child: &Arc<DeputyEntry>,
+    ) -> Result<(), SessionError> {
+        {
+            let mut status = lock(&child.status);
+            status.started = true;
+            let mut parents = lock(&parent.status);
+            parents.made = parents.made.saturating_add(1);
+            status.command = parents.command.clone();
+            status.program = parents.program.clone();
+            status.directory = parents.directory.clone();
+            status.no_root = parents.no_root;
+            status.executes = parents.executes.clone();
+            status.stays = parents.stays;
+            status.spares.inherit(&parents.spares);
+        }
+        self.files.unusual().inherit(parent.pid, child.pid);
+        self.facts.forked(parent.pid, child.pid);
+        // If the session has ended, the reason need not be reported.
+        self.register(child).map(drop)
+    }
+
+    /// Polls for deputies that another process has stopped, continued or reniced.
+    fn watch(&self) -> Result<(), SessionError> {
+        for deputy in self.all_deputies() {
+            let pid = deputy.pid;
+            {
+                let status = lock(&deputy.status);
+                // A deputy that was asked to stop itself reports when it continues.
+                if status.stopping || status.runs_while_stopped || !status.started || status.news.is_some() {
+                    continue;
+                }
+            }
+            let Some((stopped, nice)) = deputy.look() else {
+                continue;
+            };
+            let (other_nice, other_stop) = {
+                let mut status = lock(&deputy.status);
+                let other_nice = std::mem::replace(&mut status.nice, nice) != nice;
+                // The deputy may have been asked to stop itself since the check above.
+                let other_stop = !status.stopping && !status.runs_while_stopped && status.held != stopped;
+                if other_stop {
+                    status.held = stopped;
+                }
+                (other_nice, other_stop)
+            };
+            if other_nice {
+                self.node.priority(pid, nice)?;
+            }
+            // The stop reaches the guest late, so it may have printed since the previous poll.
+            if stopped {
+                self.streams.await_not(pid);
+            }
+            if other_stop {
+                match stopped {
+                    true => self.node.hold(pid)?,
+                    false => self.node.release(pid)?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills guests that have no deputy. This is a safety net, since each deputy's death is normally reported
+    /// at once.
+    pub(crate) fn check_owners(self: &Arc<Self>) -> Result<(), SessionError> {
+        let session = Arc::downgrade(self);
+        let asked = self.node.guests_then(move |guests| {
+            let (Some(session), Ok(guests)) = (session.upgrade(), guests) else {
+                return;
+            };
+            // No race: a deputy is registered before its guest exists.
+            for pid in guests.into_iter().filter(|&pid| session.deputy(pid).is_none()) {
+                tracing::warn!(pid, "killing a guest without a deputy");
+                if let Err(error) = session.node.kill(pid) {
+                    session.end(&error.into());
+                }
+            }
+        });
+        match asked {
+            Ok(()) | Err(CallError::TooMany) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Cleans up an ended session in the order that a kernel uses at process exit, so that no partial state
+    /// is visible. File requests in progress complete first, then files are closed and their locks released,
+    /// and finally the deputies exit.
+    fn say_farewell(&self) {
+        let deadline = Instant::now() + FAREWELL_MAX;
+        self.serving.wait_idle(deadline);
+        // Closing the files releases locks, which waiting requests must not acquire.
+        self.pending.interrupt_lock_waits();
+        self.files.close_all();
+        for deputy in self.all_deputies() {
+            self.dismiss(&deputy);
+        }
+        while Instant::now() < deadline && self.all_deputies().iter().any(|deputy| !self.flush(deputy)) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        for deputy in self.all_deputies() {
+            self.unregister(deputy.pid);
+        }
+        // Pending requests keep their deputies' channels open, and thereby those of newly forked children that
+        // are not registered yet and would wait forever.
+        self.pending.clear();
+    }
+}

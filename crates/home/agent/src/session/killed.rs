@@ -1,0 +1,37 @@
+//! Deputies that were killed while their guests were still running.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use afield_home_sys::thread::lock;
+use afield_link::wire::Usage;
+
+use crate::process::deputies::DeputyEntry;
+
+/// Maximum number of records.
+const KILLED_MAX: usize = 1024;
+
+/// Keeps what is needed to report a killed process's resource usage to its parent. The node sends that usage
+/// only after the deputy is gone.
+#[derive(Debug, Default)]
+pub struct KilledDeputies(Mutex<HashMap<u32, (u32, Usage)>>);
+
+impl KilledDeputies {
+    /// Records a deputy that has exited, unless it was told to exit or has no parent deputy.
+    pub fn record(&self, entry: &DeputyEntry) {
+        let status = lock(&entry.status);
+        if let Some(parent) = entry.parent.filter(|_| !status.ending) {
+            let mut killed = lock(&self.0);
+            // Only the records of guests that never reached the node accumulate.
+            if killed.len() >= KILLED_MAX {
+                killed.clear();
+            }
+            killed.insert(entry.pid, (parent, status.children_usage));
+        }
+    }
+
+    /// Removes a record. Returns the parent's pid and the usage of the children that the process had reaped.
+    pub fn take(&self, pid: u32) -> Option<(u32, Usage)> {
+        lock(&self.0).remove(&pid)
+    }
+}

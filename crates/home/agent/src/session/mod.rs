@@ -1,0 +1,717 @@
+//! A session: one link to a node, shared by all jobs on that node.
+//!
+//! Several threads take turns reading the link. The current reader takes a frame and passes it to a deputy,
+//! which preserves link order. A thread that gets a file request yields the link before serving it, so file
+//! requests run concurrently. One event loop thread reads all deputy channels and forwards each deputy's
+//! messages to the link in order.
+
+mod deputy_table;
+mod end;
+pub(crate) mod event_loop;
+mod killed;
+mod load_cache;
+mod mounts;
+mod pending;
+mod poller;
+pub(crate) mod requests;
+mod server;
+pub(crate) mod streams;
+
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use afield_coordination::events;
+use afield_dial::nodes::Connection;
+use afield_export::coherence::Coherence;
+use afield_export::files::prefetch::Generosity;
+use afield_export::files::{FileService, status_reply};
+use afield_home_sys::thread::lock;
+use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
+use afield_link::fd_channel::FdChannel;
+use afield_link::frame::Kind;
+use afield_link::shared_reader::Turns;
+use afield_link::stream::{LinkError, Writer};
+use afield_link::sys::Area;
+use afield_link::wire::{CallReply, DESCRIPTORS_MAX, HandleReply, Inherited, Welcome, plain_error};
+use afield_proto::channel::{ChannelError, Incoming};
+use afield_proto::messages::{RunRequest, ToDeputy};
+use afield_proto::reports::{Link, Process, State, Transport};
+use afield_proto::runtime::RuntimeDir;
+use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
+use afield_rpc::{BindError, CallError, DispatchError};
+use thiserror::Error;
+use zerocopy::IntoBytes;
+
+use self::deputy_table::{DeputyTable, LockedDeputies};
+use self::end::{EndReason, EndState};
+use self::killed::KilledDeputies;
+use self::load_cache::LoadCache;
+use self::mounts::AnnouncedMounts;
+pub use self::pending::Outstanding;
+use self::pending::{ActiveFileRequests, PendingRequests};
+use self::poller::Poller;
+pub use self::poller::Ready;
+use crate::Agent;
+use crate::connect::reachability::Contact;
+use crate::coordination::Journal;
+use crate::files::unlocks::Unlocks;
+use crate::files::write_protection::Programs;
+use crate::migration::memory::Memories;
+use crate::process::deputies::{DeputyEntry, SendError};
+use crate::process::exiting::Exiting;
+use crate::process::facts::Facts;
+use crate::process::placeholders::StandIns;
+use crate::process::shared::SharedObjects;
+use crate::process::spares::Spares;
+use crate::stats::explain::{EndedJobs, Job};
+use streams::{Streams, Teller};
+
+/// The reason why a session ended.
+#[derive(Debug, Error)]
+pub enum SessionError {
+    /// The link failed or was closed.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// The node violated the protocol.
+    #[error("protocol violation: {0}")]
+    Violation(String),
+    /// A message could not be decoded.
+    #[error("protocol violation: {0}")]
+    Wire(#[from] afield_link::wire::WireError),
+    /// Sending to a deputy failed.
+    #[error(transparent)]
+    Send(#[from] SendError),
+    /// A deputy's channel failed or carried invalid data.
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+    /// An RPC to the node failed.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The node lacks a required RPC interface.
+    #[error("{0}: install the same version on both")]
+    Interface(#[from] BindError),
+    /// A system call failed.
+    #[error("{0}")]
+    Io(#[from] std::io::Error),
+    /// The node closed the session, for the given reason.
+    #[error("{0}")]
+    Farewell(String),
+    /// The agent is shutting down.
+    #[error("the agent was stopped")]
+    Stopped,
+    /// The connection was lost, and the session has no guests worth resuming it for.
+    #[error("no contact")]
+    Abandoned,
+    /// The session reached its idle timeout.
+    #[error("it was idle")]
+    Idle,
+}
+
+impl SessionError {
+    /// Returns whether the error only means that sending has failed. Earlier frames from the node, such as a
+    /// guest's exit, must still be read, so only the reader decides when and why the session ends.
+    fn is_of_sending(&self) -> bool {
+        matches!(
+            self,
+            Self::Link(LinkError::Unsendable) | Self::Call(CallError::Connection(_))
+        )
+    }
+}
+
+impl From<ReceiveError> for SessionError {
+    fn from(error: ReceiveError) -> Self {
+        Self::Violation(error.to_string())
+    }
+}
+
+impl From<DispatchError<SessionError>> for SessionError {
+    fn from(error: DispatchError<SessionError>) -> Self {
+        match error {
+            DispatchError::Fault(error) => error,
+            DispatchError::Call(error) => error.into(),
+            error @ DispatchError::Arguments { .. } => Self::Violation(error.to_string()),
+        }
+    }
+}
+
+impl From<rustix::io::Errno> for SessionError {
+    fn from(errno: rustix::io::Errno) -> Self {
+        Self::Io(errno.into())
+    }
+}
+
+/// Home's resources for an embedded node that it has started.
+#[derive(Debug)]
+pub struct Embedded {
+    /// Pid of the embedded node.
+    pub pid: u32,
+    /// Memory shared with the embedded node.
+    pub area: Option<OwnedFd>,
+    /// Channel that passes connection descriptors to the embedded node.
+    pub fd_channel: FdChannel,
+}
+
+/// A link to one node, and the state of the jobs that use it.
+///
+/// Each part synchronizes its own state. The methods here coordinate several parts.
+#[derive(Debug)]
+pub struct Session {
+    /// The node's name as the user first gave it.
+    pub name: String,
+    /// The agent's runtime directory.
+    pub runtime: RuntimeDir,
+    /// The node's handshake message.
+    pub welcome: Welcome,
+    /// Pid of the node, if it is embedded.
+    pub embedded_pid: Option<u32>,
+    /// Memory shared with the node, if it is embedded.
+    pub area: Option<OwnedFd>,
+    /// Writes frames to the node.
+    pub writer: Writer,
+    /// The RPC endpoint for calls in both directions.
+    pub(crate) calls: Arc<Endpoint<Writer>>,
+    /// RPC client for the node's interface.
+    pub node: NodeClient<Remote<Writer>>,
+    pub turns: Turns,
+    mounts: AnnouncedMounts,
+    /// The service that exports home's files to the node.
+    pub files: FileService,
+    pub(crate) poller: Poller,
+    pub(crate) deputies: DeputyTable,
+    pub(crate) pending: PendingRequests,
+    /// Unique number of this session within the agent.
+    pub(crate) number: u64,
+    /// Memory chunks received for guests that are migrating away.
+    pub(crate) memory: Memories,
+    /// Descriptors held at home that guests pass to each other.
+    pub(crate) shared: SharedObjects,
+    /// Read-ahead and write-behind state of the streams that guests use without round trips.
+    pub(crate) streams: Arc<Streams>,
+    pub(crate) stand_ins: StandIns,
+    /// Watches the parent pids, resource limits and host names that the node has cached.
+    pub(crate) facts: Arc<Facts>,
+    /// Write protection for the executables of running guests.
+    pub(crate) executed: Programs,
+    /// Deputies that have yet to exit after their guests.
+    pub(crate) exiting: Exiting,
+    /// Deputies pre-forked for future guests.
+    pub(crate) spares: Spares,
+    /// Record locks that guests have released and their deputies have yet to release.
+    pub(crate) unlocks: Unlocks,
+    pub(crate) killed: KilledDeputies,
+    pub(crate) ended_jobs: EndedJobs,
+    /// Queue of process events for the event log.
+    pub(crate) journal: Arc<Journal>,
+    load_cache: LoadCache,
+    /// Tracks whether the node is reachable.
+    pub(crate) contact: Contact,
+    /// The agent that owns this session.
+    pub(crate) agent: OnceLock<Weak<Agent>>,
+    end_state: EndState,
+    pub(crate) serving: ActiveFileRequests,
+}
+
+/// The next session number to assign.
+static SESSION_NEXT: AtomicU64 = AtomicU64::new(1);
+
+/// The next handle to assign to a descriptor held at home. Handles are unique across sessions, so that a
+/// migrating guest keeps its own.
+static HANDLE_NEXT: AtomicU64 = AtomicU64::new(1);
+
+impl Session {
+    /// Creates a session on a link whose handshake is complete.
+    pub fn new(
+        name: String,
+        runtime: RuntimeDir,
+        connection: Connection,
+        embedded: Option<Embedded>,
+        (coherence, generosity): (Option<&Arc<Coherence>>, Generosity),
+        journal: Arc<Journal>,
+    ) -> Result<Self, SessionError> {
+        let Connection {
+            reader,
+            writer,
+            welcome,
+            told,
+        } = connection;
+        let calls = Endpoint::new(
+            writer.clone(),
+            &[&HOME_INTERFACE],
+            &[&NODE_INTERFACE],
+            &welcome.interfaces,
+        )?;
+        let poller = Poller::new()?;
+        // An embedded node needs no content store, since the files are local.
+        let tells_contents = welcome.keeps_contents && embedded.is_none();
+        if embedded.is_none() {
+            // For a remote node, file contents travel in frames, whose buffers are worth reusing.
+            afield_link::sys::keep_freed_memory();
+        }
+        let siblings = generosity != Generosity::NONE;
+        let generosity = match embedded {
+            Some(_) => Generosity::NONE,
+            None => generosity,
+        };
+        let (embedded_pid, area, fd_channel) = match embedded {
+            Some(Embedded {
+                pid,
+                area,
+                fd_channel,
+            }) => (Some(pid), area, Some(Arc::new(fd_channel))),
+            None => (None, None, None),
+        };
+        let files = FileService::new(Path::new("/"), coherence)?
+            .sharing(
+                area.as_ref().map(|area| Area::map(area.as_fd())).transpose()?,
+                fd_channel.clone(),
+            )
+            .telling_contents(tells_contents)
+            .answering_early(generosity, siblings);
+        files.hear_of_mounts(told.told_apart(welcome.file_systems), told.names());
+        let streams = Arc::new(Streams::new(fd_channel)?);
+        for source in streams.calls() {
+            poller.add_streams(source)?;
+        }
+        let facts = Arc::new(Facts::default());
+        writer.set_piggyback(Arc::new(Teller {
+            facts: Arc::clone(&facts),
+            files: files.coherence().map(|session| session.piggyback()),
+            streams: Arc::clone(&streams),
+        }));
+        if let Some(session) = files.coherence() {
+            let teller = writer.clone();
+            // Errors surface on the next regular frame write.
+            session.set_teller(move || drop(teller.write_ahead()));
+        }
+        Ok(Self {
+            name,
+            runtime,
+            welcome,
+            embedded_pid,
+            area,
+            writer,
+            node: NodeClient::new(calls.remote(0)),
+            calls,
+            turns: Turns::new(reader)?,
+            mounts: AnnouncedMounts::new(told),
+            files,
+            poller,
+            deputies: DeputyTable::default(),
+            pending: PendingRequests::default(),
+            number: SESSION_NEXT.fetch_add(1, Ordering::Relaxed),
+            memory: Memories::default(),
+            shared: SharedObjects::default(),
+            streams,
+            stand_ins: StandIns::default(),
+            facts,
+            exiting: Exiting::default(),
+            spares: Spares::default(),
+            unlocks: Unlocks::default(),
+            executed: Programs::default(),
+            killed: KilledDeputies::default(),
+            ended_jobs: EndedJobs::default(),
+            journal,
+            load_cache: LoadCache::default(),
+            contact: Contact::default(),
+            agent: OnceLock::new(),
+            end_state: EndState::default(),
+            serving: ActiveFileRequests::default(),
+        })
+    }
+
+    /// Starts a job whose root deputy is at the other end of `channel`.
+    pub fn start_job(
+        self: &Arc<Self>,
+        job: Arc<Job>,
+        mut request: RunRequest,
+        directory: Option<OwnedFd>,
+        channel: OwnedFd,
+        incoming: Incoming,
+    ) -> Result<(), SessionError> {
+        let pid = job.pid;
+        let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
+        entry.verbose = request.verbose;
+        lock(&entry.status).stays = request.stay;
+        let words: Vec<_> = request
+            .spawn
+            .arguments
+            .iter()
+            .map(|word| String::from_utf8_lossy(word))
+            .collect();
+        lock(&entry.status).command = words.join(" ");
+        let entry = Arc::new(entry);
+        if self.files.job_begins(pid) {
+            self.node.rights_differ()?;
+        }
+        request.spawn.pid = pid;
+        let handle_first = self.new_handles(DESCRIPTORS_MAX as u64);
+        if request.spawn.descriptors.len() > DESCRIPTORS_MAX {
+            let _ = entry.tell(0, &ToDeputy::Refused("too many descriptors".to_owned()), None);
+            return Ok(());
+        }
+        for descriptor in &mut request.spawn.descriptors {
+            if let Inherited::Handle { handle, .. } = &mut descriptor.object {
+                *handle = handle_first + (*handle).min(DESCRIPTORS_MAX as u64 - 1);
+            }
+        }
+        if let Some(directory) = directory
+            && let Err(errno) = self.files.begin_start(pid, directory, &request.spawn.directory)
+        {
+            let why = format!("working directory: {}", plain_error(errno));
+            let _ = entry.tell(0, &ToDeputy::Refused(why), None);
+            return Ok(());
+        }
+        match self.begin_ahead(&request.spawn) {
+            Ok(program) => lock(&entry.status).program = program,
+            // The job learns the reason like any other, during or after its registration.
+            Err(error) => self.end(&error),
+        }
+        entry.tell(0, &ToDeputy::Accepted { handle_first }, None)?;
+        if let Some(why) = self.register(&entry)? {
+            self.files.end_start(pid);
+            let _ = entry.tell(0, &ToDeputy::Gone(self.gone(&why)), None);
+            return Ok(());
+        }
+        self.tell_of_mounts()?;
+        let (session, deputy) = (Arc::downgrade(self), Arc::clone(&entry));
+        request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
+        request.spawn.cpus = afield_image::affinity::restriction(pid as i32);
+        request.spawn.is_spread = entry.job_record.supervisor.is_some();
+        let began = self.node.start_then(request.spawn, move |result| {
+            if let Some(session) = session.upgrade()
+                && let Err(error) = session.started(&deputy, result)
+            {
+                session.end(&error);
+            }
+        });
+        match began {
+            Err(error @ CallError::TooLarge(_)) => {
+                self.unregister(pid);
+                let _ = entry.tell(
+                    0,
+                    &ToDeputy::Refused(format!("the job is too large: {error}")),
+                    None,
+                );
+                Ok(())
+            }
+            other => {
+                other?;
+                // The deputy may have died since it was registered, and that kill may have reached the node
+                // before the guest existed.
+                if !self.deputies.contains(&entry) {
+                    self.node.kill(pid)?;
+                }
+                self.tell_of_silence(&entry)
+            }
+        }
+    }
+
+    /// Sends home's mount points to the node if they have changed.
+    pub(crate) fn tell_of_mounts(&self) -> Result<(), SessionError> {
+        self.mounts.update(|mounts| {
+            self.files
+                .hear_of_mounts(mounts.told_apart(self.welcome.file_systems), mounts.names());
+            Ok(self.node.mounts(mounts.points())?)
+        })
+    }
+
+    /// The node's load, from the cache if the last report is recent.
+    pub(crate) fn load(&self) -> Result<Load, String> {
+        self.load_cache.get_or_fetch(|| self.node.load())
+    }
+
+    /// Allocates `count` consecutive handles and returns the first.
+    pub fn new_handles(&self, count: u64) -> u64 {
+        HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
+    }
+
+    /// Adds a deputy to the session. If the session has ended, returns the reason instead.
+    pub fn register(&self, entry: &Arc<DeputyEntry>) -> Result<Option<String>, SessionError> {
+        let old = {
+            let mut deputies = self.deputies.lock();
+            if let Some(reason) = self.end_state.reason() {
+                return Ok(Some(reason.why));
+            }
+            let old = deputies.insert(entry);
+            self.streams.joined(entry);
+            let text = format!("on {}: {}", self.name, lock(&entry.status).command);
+            self.journal.record(events::Kind::Start, entry.pid, text);
+            if let Some(old) = &old {
+                self.ended_jobs
+                    .keep_tally(old, deputies.iter().map(|other| other.job));
+            }
+            old
+        };
+        entry.set_listener(self.number);
+        if let Some(old) = old {
+            // The pid was reused before EOF was seen on its previous owner's channel.
+            self.poller.remove(&old);
+            self.bury(&old)?;
+        }
+        self.poller.add(entry)?;
+        if self.deputies.count() == 1 {
+            // The event loop uses a longer time-out while there are no deputies.
+            self.poller.wake();
+        }
+        Ok(None)
+    }
+
+    /// Takes over the deputy of a guest that arrives from another node. If the session has ended, returns the
+    /// reason instead.
+    pub(crate) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Option<String> {
+        let mut deputies = self.deputies.lock();
+        if let Some(reason) = self.end_state.reason() {
+            return Some(reason.why);
+        }
+        deputies.insert(entry);
+        self.streams.joined(entry);
+        // Log the migration before anything that the guest does on this node.
+        self.journal
+            .record(events::Kind::Move, entry.pid, format!("to {}", self.name));
+        drop(deputies);
+        self.poller.wake();
+        None
+    }
+
+    /// Removes the deputy of a guest that has migrated to another node.
+    pub(crate) fn let_go(&self, entry: &DeputyEntry) {
+        self.deputies.lock().remove(entry.pid);
+        self.streams.left(entry.pid);
+    }
+
+    /// Removes a deputy from the session by pid.
+    pub fn unregister(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
+        let entry = self.take_out(&mut self.deputies.lock(), pid)?;
+        self.files.end_start(pid);
+        self.poller.remove(&entry);
+        Some(entry)
+    }
+
+    /// Removes a deputy whose channel has closed, but not a newer entry with the same pid (the same process,
+    /// retrying).
+    pub fn unregister_this(&self, entry: &Arc<DeputyEntry>) {
+        {
+            let mut deputies = self.deputies.lock();
+            if deputies.contains(entry) {
+                self.take_out(&mut deputies, entry.pid);
+                // Under the table's lock, since the node may report the guest's exit at any moment.
+                self.killed.record(entry);
+                self.files.end_start(entry.pid);
+            }
+        }
+        self.poller.remove(entry);
+    }
+
+    fn take_out(&self, deputies: &mut LockedDeputies<'_>, pid: u32) -> Option<Arc<DeputyEntry>> {
+        let entry = deputies.remove(pid)?;
+        self.streams.left(pid);
+        self.journal
+            .record(events::Kind::End, pid, format!("on {}", self.name));
+        self.files.unusual().forget(pid);
+        self.ended_jobs
+            .keep_tally(&entry, deputies.iter().map(|other| other.job));
+        Some(entry)
+    }
+
+    /// Returns the deputy with this pid, even if its guest is still migrating to this node.
+    pub fn deputy(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
+        self.deputies.get(pid)
+    }
+
+    /// Returns all registered deputies.
+    pub fn all_deputies(&self) -> Vec<Arc<DeputyEntry>> {
+        self.deputies.all()
+    }
+
+    /// Lists the session's processes for `afield ps`.
+    pub fn processes(&self) -> Vec<Process> {
+        self.all_deputies()
+            .iter()
+            .filter_map(|entry| {
+                let status = lock(&entry.status);
+                (!status.hidden).then(|| Process {
+                    pid: entry.pid,
+                    job: entry.job,
+                    command: status.command.clone(),
+                    node: self.name.clone(),
+                    state: match self.contact.is_lost() {
+                        true => State::WithoutContact,
+                        false => status.state(),
+                    },
+                    trips: lock(&entry.tally).by_cause(),
+                    started_ms: entry.started_ms(),
+                })
+            })
+            .collect()
+    }
+
+    /// Returns the link's status for `afield ps --links`.
+    pub fn link(&self) -> Link {
+        Link {
+            node: self.name.clone(),
+            processes: self.deputies.count() as u32,
+            transport: self.writer.status().map(|status| {
+                let traffic = status.traffic;
+                Transport {
+                    down: status.down,
+                    round_trip: status.round_trip,
+                    bytes: (traffic.bytes_out, traffic.bytes_in),
+                    frames: (traffic.frames_out, traffic.frames_in),
+                    unacknowledged_bytes: (traffic.unacknowledged_bytes + traffic.waiting_bytes) as u64,
+                    resumes: traffic.resumes,
+                }
+            }),
+        }
+    }
+
+    /// Sends a frame to a deputy, queueing whatever its socket cannot accept yet.
+    pub fn deliver(
+        &self,
+        entry: &DeputyEntry,
+        kind: Kind,
+        id: u64,
+        payload: &[u8],
+    ) -> Result<(), SessionError> {
+        if !entry.send(kind, id, payload, None)? {
+            // Fails only if the channel is no longer watched.
+            let _ = self.poller.watch_writable(entry, true);
+        }
+        Ok(())
+    }
+
+    /// Sends a control message to a deputy.
+    pub fn tell(
+        &self,
+        entry: &DeputyEntry,
+        id: u64,
+        message: &ToDeputy,
+        descriptor: Option<OwnedFd>,
+    ) -> Result<(), SessionError> {
+        if !entry.tell(id, message, descriptor)? {
+            // Fails only if the channel is no longer watched.
+            let _ = self.poller.watch_writable(entry, true);
+        }
+        Ok(())
+    }
+
+    /// Cleans up after a dead deputy: kills its guest and fails its outstanding requests.
+    pub fn bury(&self, entry: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+        // The deputy may have died before it could undo a cancelled fork.
+        for child in self.all_deputies() {
+            if child.parent == Some(entry.pid) && lock(&child.status).hidden {
+                self.unregister(child.pid);
+            }
+        }
+        self.exiting.parent_is_gone(entry.pid);
+        self.forget_spares_of(entry.pid)?;
+        if lock(&entry.status).dumps {
+            let _ = std::fs::remove_dir_all(self.runtime.dump_of(entry.pid));
+        }
+        if !lock(&entry.status).ending {
+            self.node.kill(entry.pid)?;
+        }
+        for (id, what) in self.pending.remove_all_of(entry) {
+            match what {
+                Outstanding::Call(..) | Outstanding::Homeward(_) => self.fail_call(id, libc::EINTR)?,
+                Outstanding::Handle(..) | Outstanding::Share(..) => self.fail_operation(id, libc::EINTR)?,
+                Outstanding::Stream(..) => {}
+                Outstanding::Fork { answer, .. } => {
+                    self.streams.forked(id, None);
+                    answer.send(&Err(libc::ESRCH))?;
+                }
+                Outstanding::File(waiting) => self.finish_waiting(id, waiting, libc::EINTR)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Replies to a system call with `errno` on behalf of a deputy.
+    pub fn fail_call(&self, id: u64, errno: i32) -> Result<(), SessionError> {
+        let head = CallReply {
+            result: (-i64::from(errno)).into(),
+        };
+        self.streams.answered(id);
+        Ok(self.writer.write_frame(Kind::CallReply, id, &[head.as_bytes()])?)
+    }
+
+    /// Replies to a handle operation with `errno` on behalf of a deputy.
+    pub fn fail_operation(&self, id: u64, errno: i32) -> Result<(), SessionError> {
+        let head = HandleReply {
+            result: (-i64::from(errno)).into(),
+            ready: 0.into(),
+            notes: 0.into(),
+            look: 0.into(),
+        };
+        self.streams.answered(id);
+        Ok(self
+            .writer
+            .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
+    }
+
+    /// Reports success for a handle operation that the agent has executed itself.
+    pub fn complete_operation(&self, id: u64) -> Result<(), SessionError> {
+        self.fail_operation(id, 0)
+    }
+
+    /// Answers a file request with a status.
+    pub fn answer_file(&self, id: u64, unique: u64, errno: i32) -> Result<(), SessionError> {
+        let reply = status_reply(unique, errno);
+        Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)
+    }
+
+    /// Formats the message shown to users when the session ends.
+    pub fn gone(&self, why: &str) -> String {
+        format!("node {} is gone: {why}", self.name)
+    }
+
+    /// Returns a user-readable reason why the session ended.
+    pub fn why_over(&self) -> String {
+        let why = self.end_state.reason().map(|reason| reason.why);
+        self.gone(&why.unwrap_or_default())
+    }
+
+    /// Ends the session unless it has already ended: closes the link and leaves the cleanup to the event
+    /// loop. Send failures are ignored, because the readers will reach the end of the link.
+    pub fn end(&self, error: &SessionError) {
+        if error.is_of_sending() {
+            return;
+        }
+        let why = error.to_string();
+        let reason = EndReason {
+            why: why.clone(),
+            stopped: matches!(error, SessionError::Stopped),
+        };
+        if !self.end_state.set(&self.deputies.lock(), reason) {
+            return;
+        }
+        self.writer.shutdown();
+        self.calls.close(&why);
+        self.poller.wake();
+    }
+
+    /// Notifies a deputy of an ended session that its guest is gone or will never start.
+    pub(crate) fn dismiss(&self, entry: &DeputyEntry) {
+        let Some(EndReason { why, stopped }) = self.end_state.reason() else {
+            return;
+        };
+        let started = {
+            let mut status = lock(&entry.status);
+            status.ending = true;
+            status.started
+        };
+        let text = self.gone(&why);
+        let message = match stopped && !started {
+            // `Refused` keeps the deputy from retrying.
+            true => ToDeputy::Refused(text),
+            false => ToDeputy::Gone(text),
+        };
+        let _ = self.tell(entry, 0, &message, None);
+    }
+
+    /// Returns whether the session has ended.
+    pub fn is_over(&self) -> bool {
+        self.end_state.is_set()
+    }
+}

@@ -1,0 +1,167 @@
+//! Requests from the node that home has not answered yet.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+use afield_proto::trips::Operation;
+use afield_rpc::Answer;
+
+use super::SessionError;
+use crate::files::record_locks::Waiting;
+use crate::process::deputies::DeputyEntry;
+
+/// Maximum number of unanswered requests per session.
+const OUTSTANDING_MAX: usize = 1 << 16;
+
+/// Set in the request ids that home assigns, to keep them apart from the node's.
+const OWN_ID: u64 = 1 << 62;
+
+/// A request from the node that has not been answered yet.
+#[derive(Debug)]
+pub enum Outstanding {
+    /// A system call that a deputy executes, and its category in the round-trip statistics.
+    Call(Arc<DeputyEntry>, Operation),
+    /// An operation on a descriptor that a deputy holds, and its category in the round-trip statistics.
+    Handle(Arc<DeputyEntry>, Operation),
+    /// A fork that a deputy executes.
+    Fork {
+        /// The deputy of the forking process.
+        deputy: Arc<DeputyEntry>,
+        /// The new process becomes a sibling of the caller (`CLONE_PARENT`).
+        sibling: bool,
+        /// The node wants spare deputies for later forks.
+        wants_spares: bool,
+        /// Receives the child's pid or an errno.
+        answer: Answer<Result<u32, i32>>,
+    },
+    /// A file request that waits for a lock or a deputy.
+    File(Waiting),
+    /// A request to a deputy for a duplicate of the descriptor with this handle, to pass to another guest.
+    Share(Arc<DeputyEntry>, u64),
+    /// A request to a deputy for a duplicate of the descriptor with this handle, to use as a stream.
+    Stream(Arc<DeputyEntry>, u64),
+    /// A system call that waits while a guest is migrated home.
+    Homeward(Arc<DeputyEntry>),
+}
+
+/// The unanswered requests of a session, by request id.
+#[derive(Debug, Default)]
+pub struct PendingRequests {
+    outstanding: Mutex<HashMap<u64, Outstanding>>,
+    /// Counter for the ids that home assigns.
+    own_next: AtomicU64,
+}
+
+impl PendingRequests {
+    /// Records a request before it is forwarded. Too many requests, or a reused id, violate the protocol.
+    pub fn insert(&self, id: u64, what: Outstanding) -> Result<(), SessionError> {
+        let mut outstanding = lock(&self.outstanding);
+        if outstanding.len() >= OUTSTANDING_MAX {
+            return Err(SessionError::Violation("too many requests at a time".to_owned()));
+        }
+        if outstanding.insert(id, what).is_some() {
+            return Err(SessionError::Violation(format!(
+                "request id {id:#x} was reused while outstanding"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Records a request that has no id from the node, and returns a new id for it.
+    pub fn insert_unnumbered(&self, what: Outstanding) -> Result<u64, SessionError> {
+        let id = OWN_ID | self.own_next.fetch_add(1, Ordering::Relaxed);
+        self.insert(id, what)?;
+        Ok(id)
+    }
+
+    /// Removes a request that the caller is about to answer.
+    pub fn remove(&self, id: u64) -> Option<Outstanding> {
+        lock(&self.outstanding).remove(&id)
+    }
+
+    /// Calls `look` with the request `id` while the table is locked.
+    pub fn with<T>(&self, id: u64, look: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
+        look(lock(&self.outstanding).get_mut(&id))
+    }
+
+    /// Removes and returns all requests that wait for the deputy `entry`.
+    pub fn remove_all_of(&self, entry: &Arc<DeputyEntry>) -> Vec<(u64, Outstanding)> {
+        let of_this = |what: &mut Outstanding| match what {
+            Outstanding::Call(deputy, _)
+            | Outstanding::Handle(deputy, _)
+            | Outstanding::Share(deputy, _)
+            | Outstanding::Stream(deputy, _)
+            | Outstanding::Homeward(deputy)
+            | Outstanding::Fork { deputy, .. } => Arc::ptr_eq(deputy, entry),
+            Outstanding::File(waiting) => waiting.deputy().is_some_and(|deputy| Arc::ptr_eq(deputy, entry)),
+        };
+        lock(&self.outstanding)
+            .extract_if(|_, what| of_this(what))
+            .collect()
+    }
+
+    /// Interrupts a request that waits in the agent. For a cancellable request that waits in a deputy, returns
+    /// that deputy instead.
+    pub fn interrupt(&self, id: u64) -> Option<Arc<DeputyEntry>> {
+        self.with(id, |what| match what {
+            Some(
+                Outstanding::Call(deputy, _)
+                | Outstanding::Handle(deputy, _)
+                | Outstanding::Share(deputy, _)
+                | Outstanding::Stream(deputy, _),
+            ) => Some(Arc::clone(deputy)),
+            Some(Outstanding::File(waiting)) => match waiting {
+                Waiting::Record { deputy, .. } => Some(Arc::clone(deputy)),
+                Waiting::Beginning(cancelled) => {
+                    *cancelled = true;
+                    None
+                }
+                Waiting::Thread(_) => {
+                    waiting.interrupt();
+                    None
+                }
+                Waiting::Flush { .. } | Waiting::Unlock(_) => None,
+            },
+            Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
+        })
+    }
+
+    /// Interrupts the agent's threads that wait for file locks on behalf of guests.
+    pub fn interrupt_lock_waits(&self) {
+        for request in lock(&self.outstanding).values() {
+            if let Outstanding::File(waiting) = request {
+                waiting.interrupt();
+            }
+        }
+    }
+
+    /// Discards all requests. Their destructors run after the lock is released.
+    pub fn clear(&self) {
+        let requests = std::mem::take(&mut *lock(&self.outstanding));
+        drop(requests);
+    }
+}
+
+/// Counts the file requests that are being executed, so that an ending session can let them finish.
+#[derive(Debug, Default)]
+pub struct ActiveFileRequests(AtomicUsize);
+
+impl ActiveFileRequests {
+    pub fn begin(&self) {
+        self.0.fetch_add(1, Ordering::Acquire);
+    }
+
+    pub fn finish(&self) {
+        self.0.fetch_sub(1, Ordering::Release);
+    }
+
+    /// Waits until no request is being executed, or until `deadline`.
+    pub fn wait_idle(&self, deadline: Instant) {
+        while self.0.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The descriptors on which a session's event loop waits.
+
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::event::epoll::{self, Event, EventData, EventFlags};
+use rustix::event::{EventfdFlags, Timespec, eventfd};
+use rustix::io::{Errno, Result};
+
+use crate::process::deputies::DeputyEntry;
+
+// The epoll key of a deputy's channel is its pid. These keys lie above all pids.
+const WAKE_KEY: u64 = u64::MAX;
+const STREAMS_KEY: u64 = u64::MAX - 1;
+
+/// What the event loop has to attend to.
+#[derive(Debug)]
+pub enum Ready {
+    /// A stream has changed its state.
+    Streams,
+    /// A deputy's channel. `readable` includes hang-ups and errors.
+    Deputy {
+        pid: u32,
+        readable: bool,
+        writable: bool,
+    },
+}
+
+/// An epoll instance for deputy channels and streams, which other threads can wake.
+#[derive(Debug)]
+pub struct Poller {
+    epoll: OwnedFd,
+    /// An eventfd. It is edge-triggered, so it need not be read.
+    wake: OwnedFd,
+}
+
+impl Poller {
+    pub fn new() -> Result<Self> {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        epoll::add(
+            &epoll,
+            &wake,
+            EventData::new_u64(WAKE_KEY),
+            EventFlags::IN | EventFlags::ET,
+        )?;
+        Ok(Self { epoll, wake })
+    }
+
+    /// Reports [`Ready::Streams`] whenever `source` becomes readable.
+    pub fn add_streams(&self, source: BorrowedFd<'_>) -> Result<()> {
+        epoll::add(
+            &self.epoll,
+            source,
+            EventData::new_u64(STREAMS_KEY),
+            EventFlags::IN | EventFlags::ET,
+        )
+    }
+
+    /// Watches a deputy's channel for input, and for buffer space if output is queued.
+    pub fn add(&self, deputy: &DeputyEntry) -> Result<()> {
+        epoll::add(
+            &self.epoll,
+            deputy.channel(),
+            key(deputy),
+            interest(deputy.has_pending()),
+        )
+    }
+
+    /// Sets whether a deputy's channel is also watched for buffer space.
+    pub fn watch_writable(&self, deputy: &DeputyEntry, writable: bool) -> Result<()> {
+        epoll::modify(&self.epoll, deputy.channel(), key(deputy), interest(writable))
+    }
+
+    /// Stops watching a deputy's channel, if it is watched.
+    pub fn remove(&self, deputy: &DeputyEntry) {
+        let _ = epoll::delete(&self.epoll, deputy.channel());
+    }
+
+    /// Makes the current or next [`Self::wait`] return.
+    pub fn wake(&self) {
+        let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+    }
+
+    /// Waits for events. A time-out, a signal or a wake-up ends the wait without one.
+    pub fn wait(
+        &self,
+        buffer: &mut [MaybeUninit<Event>],
+        timeout: Duration,
+    ) -> Result<impl Iterator<Item = Ready>> {
+        let timeout = Timespec {
+            tv_sec: timeout.as_secs() as i64,
+            tv_nsec: i64::from(timeout.subsec_nanos()),
+        };
+        let events: &[Event] = match epoll::wait(&self.epoll, buffer, Some(&timeout)) {
+            Ok((events, _)) => events,
+            Err(Errno::INTR) => &[],
+            Err(errno) => return Err(errno),
+        };
+        Ok(events.iter().filter_map(|event| {
+            let flags = event.flags;
+            match event.data.u64() {
+                WAKE_KEY => None,
+                STREAMS_KEY => Some(Ready::Streams),
+                pid => Some(Ready::Deputy {
+                    pid: u32::try_from(pid).ok()?,
+                    readable: flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR),
+                    writable: flags.contains(EventFlags::OUT),
+                }),
+            }
+        }))
+    }
+}
+
+fn key(deputy: &DeputyEntry) -> EventData {
+    EventData::new_u64(u64::from(deputy.pid))
+}
+
+fn interest(writable: bool) -> EventFlags {
+    match writable {
+        true => EventFlags::IN | EventFlags::OUT,
+        false => EventFlags::IN,
+    }
+}

@@ -1,0 +1,723 @@
+//! Handles frames from the node. Several threads take turns reading the link.
+
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use afield_abi::errno;
+use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader};
+use afield_abi::syscalls::{self, Arg, nr};
+use afield_export::files::{FileService, is_record_lock};
+use afield_home_sys::thread::lock;
+use afield_link::control::dispatch_home;
+use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::message::{self, Passed};
+use afield_link::shared_reader::Next;
+use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, PassedMessage, Usage, WireError};
+use afield_proto::messages::ToDeputy;
+use afield_proto::trips::{Cause, Operation};
+use afield_streams::backlog::Passing;
+use rustix::process::Pid;
+use tracing::debug;
+use zerocopy::FromBytes;
+
+use super::server::Server;
+use super::streams::{Cancelled, Exit};
+use super::{Outstanding, Session, SessionError};
+use crate::coordination::{CircuitEvent, CircuitMessage};
+use crate::files::record_locks::Waiting;
+use crate::migration::home_calls;
+use crate::process::deputies::DeputyEntry;
+use crate::stats::file_trips::cause_of_file;
+
+/// Maximum number of distinct unsupported system calls reported per job.
+const TOLD_MAX: usize = 512;
+
+/// Maximum number of a node's notices shown per job.
+const NOTICES_MAX: usize = 16;
+
+impl Session {
+    /// Reads and serves requests until the session ends. Runs on several threads.
+    pub(crate) fn read_link(self: &Arc<Self>) {
+        let mut reply = Vec::new();
+        while let Some(request) = self.next_file_request() {
+            if let Err(error) = self.serve_file(request, &mut reply) {
+                self.end(&error);
+            }
+        }
+    }
+
+    /// Serves a file request while another thread reads the link. `reply` is a reusable buffer.
+    fn serve_file(self: &Arc<Self>, request: Frame, reply: &mut Vec<u8>) -> Result<(), SessionError> {
+        reply.clear();
+        let validity = self.files.begin();
+        let outcome = self.files.handle(&request.payload, reply);
+        let validity = self.files.promised(&request.payload, validity);
+        self.serving.finish();
+        self.count_file(&request, reply);
+        self.go_ahead(&request.payload, reply)?;
+        let (id, asker) = (request.id, asker_of(&request.payload));
+        if let Some((program, why)) = self.files.unusable_program(&request.payload, reply) {
+            self.tell_unusable(asker, &program, why)?;
+        }
+        drop(request);
+        self.finish_file(id, asker, outcome, validity, reply)
+    }
+
+    /// Returns the next file request, handling all other frames in link order on the way. Returns `None` once
+    /// the session has ended.
+    fn next_file_request(self: &Arc<Self>) -> Option<Frame> {
+        self.turns.next(|frame| {
+            if self.is_over() {
+                return Next::Stop;
+            }
+            match frame
+                .map_err(SessionError::from)
+                .and_then(|frame| self.take(frame))
+            {
+                Ok(None) => Next::More,
+                Ok(Some(request)) => {
+                    self.serving.begin();
+                    Next::Leave(request)
+                }
+                Err(error) => {
+                    // End the session while still the exclusive reader, so that no other thread reads
+                    // further.
+                    self.end(&error);
+                    match self.is_over() {
+                        true => Next::Stop,
+                        // The error was only a failure to send a reply.
+                        false => Next::More,
+                    }
+                }
+            }
+        })
+    }
+
+    /// Handles a frame as the link's exclusive reader. Returns file requests that may be served concurrently.
+    fn take(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
+        self.unlocks.settle(|| deputy_of(&frame));
+        if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
+            self.exiting.settle();
+        }
+        match frame.kind {
+            Kind::File => {
+                self.note_file(&frame)?;
+                if !self.files.is_in_order(&frame.payload) {
+                    return Ok(Some(frame));
+                }
+                let mut reply = Vec::new();
+                self.serving.begin();
+                let validity = self.files.begin();
+                let outcome = self.files.handle(&frame.payload, &mut reply);
+                self.serving.finish();
+                self.count_file(&frame, &reply);
+                self.finish_file(frame.id, asker_of(&frame.payload), outcome, validity, &mut reply)?;
+            }
+            Kind::Call => self.pass_call(&frame)?,
+            Kind::Handle => self.pass_operation(&frame)?,
+            Kind::Cancel => self.cancel(frame.id)?,
+            Kind::Control => {
+                if let Some(execution) = self.calls.receive(&frame.payload)? {
+                    dispatch_home(&Server { session: self }, execution)?;
+                }
+            }
+            Kind::Memory => self.memory.take_in(frame.id, frame.payload)?,
+            Kind::Passed => self.note_passed(&frame.payload)?,
+            Kind::Hello
+            | Kind::Welcome
+            | Kind::CallReply
+            | Kind::FileReply
+            | Kind::HandleReply
+            | Kind::Invalidate
+            | Kind::Streams
+            | Kind::Early => {
+                return Err(SessionError::Violation(format!("frame of kind {:?}", frame.kind)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Logs mailbox messages that guests have received without passing through home.
+    fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
+        let messages = <[PassedMessage]>::ref_from_bytes(payload);
+        for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
+            self.journal.pass(CircuitMessage {
+                session: self.number,
+                end: message.end.get(),
+                event: CircuitEvent::Passed(message.bytes.get()),
+            });
+        }
+        Ok(())
+    }
+
+    /// Counts a file request as a round trip if a guest waits for it.
+    fn count_file(&self, request: &Frame, reply: &[u8]) {
+        let Some(deputy) = self.deputy(asker_of(&request.payload)) else {
+            return;
+        };
+        if let Some((cause, operation)) = cause_of_file(&self.files, &request.payload, reply) {
+            if tracing::enabled!(tracing::Level::TRACE) {
+                trace_file(&self.files, (deputy.pid, cause), &request.payload, reply);
+            }
+            lock(&deputy.tally).add(cause, operation, request.payload.len() + reply.len());
+        }
+    }
+
+    /// Registers file lock requests in link order, since they may block and a later cancellation must find
+    /// them.
+    fn note_file(&self, frame: &Frame) -> Result<(), SessionError> {
+        if frame.id & FILE_ID == 0 {
+            return Err(SessionError::Violation(format!(
+                "file request with id {:#x}",
+                frame.id
+            )));
+        }
+        let opcode = RequestHeader::ref_from_prefix(&frame.payload)
+            .ok()
+            .and_then(|(header, _)| Opcode::from_wire(header.opcode));
+        match opcode {
+            Some(Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait) => self
+                .pending
+                .insert(frame.id, Outstanding::File(Waiting::Beginning(false))),
+            _ => Ok(()),
+        }
+    }
+
+    fn pass_call(self: &Arc<Self>, frame: &Frame) -> Result<(), SessionError> {
+        let (header, _) = wire::split::<CallHeader>(&frame.payload, "call")?;
+        // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
+        let Some(deputy) = self.deputy(header.pid.get()) else {
+            self.node.kill(header.pid.get())?;
+            return self.fail_call(frame.id, libc::EINTR);
+        };
+        if crate::placement::rendezvous::is_sharing(header) {
+            return self.share_at_home(&deputy, frame.id, header);
+        }
+        if let Some(errno) = home_calls::refusal(header) {
+            return self.call_home(&deputy, frame.id, header, errno);
+        }
+        let operation = Operation::call(header.number.get());
+        let passing = self.streams.pass_call(header, frame.id, &frame.payload);
+        match passing {
+            Passing::Kept => return Ok(()),
+            Passing::TooMuch => return Err(flooded()),
+            Passing::Ended(writers) => return self.end_stream(frame.id, writers),
+            _ => {}
+        }
+        deputy.count_home_call(operation, frame.payload.len());
+        self.end_spares_for(&deputy, header)?;
+        let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
+        if changes_rights(header.number.get()) && !is_harmless(header.number.get(), first) {
+            /// `SECBIT_NOROOT`.
+            const NO_ROOT: u64 = 1;
+            self.files.mix();
+            if matches!(header.number.get(), nr::CAPSET | nr::PRCTL) {
+                self.node.rights_differ()?;
+            }
+            if header.number.get() == nr::PRCTL && first as i32 == libc::PR_SET_SECUREBITS {
+                lock(&deputy.status).no_root = second & NO_ROOT != 0;
+            }
+        }
+        if let nr::GETXATTR | nr::LGETXATTR = header.number.get()
+            && let node @ 1.. = header.arguments[4].get()
+        {
+            self.go_through(node)?;
+        }
+        if header.number.get() == nr::INOTIFY_ADD_WATCH {
+            self.files.watch(header.arguments[2].get() as u32);
+        }
+        if header.number.get() == nr::SETPGID
+            && let Some(errno) = self.refuse_group(&deputy, header)
+        {
+            return self.fail_call(frame.id, errno);
+        }
+        if !self.shared.is_empty() {
+            let arguments = header.arguments.map(|argument| argument.get());
+            let shape = syscalls::row(header.number.get()).map(|row| row.shape(&arguments));
+            for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
+                if *argument == Arg::Fd {
+                    self.lend(&deputy, handle)?;
+                }
+            }
+        }
+        let arguments = header.arguments.map(|argument| argument.get());
+        self.facts.asked(deputy.pid, header.number.get(), arguments);
+        self.pending
+            .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
+        self.deliver(&deputy, Kind::Call, frame.id, &frame.payload)
+    }
+
+    /// Returns the errno for `setpgid` on a child that has already called `execve`. Home's kernel did not see
+    /// that call, so the node flags it in a third argument.
+    fn refuse_group(&self, deputy: &DeputyEntry, header: &CallHeader) -> Option<i32> {
+        let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
+        let child = self.deputy(u32::try_from(target).ok()?)?;
+        if child.parent != Some(deputy.pid) || header.arguments[2].get() == 0 {
+            return None;
+        }
+        let session = |pid: u32| rustix::process::getsid(Pid::from_raw(pid as i32)).ok();
+        Some(match () {
+            () if group < 0 => libc::EINVAL,
+            () if session(child.pid) != session(deputy.pid) => libc::EPERM,
+            () => libc::EACCES,
+        })
+    }
+
+    fn pass_operation(&self, frame: &Frame) -> Result<(), SessionError> {
+        let (header, data) = wire::split::<HandleHeader>(&frame.payload, "operation")?;
+        let op = HandleOp::from_wire(header.op.get());
+        let handle = header.handle.get();
+        match op {
+            Some(HandleOp::Consume) => {
+                if self.streams.consume(handle, header.argument.get()) {
+                    self.tell_streams()?;
+                }
+                return Ok(());
+            }
+            Some(HandleOp::Append) => {
+                let writer = self.deputy(header.pid.get());
+                // A process that sees this output may check the effects of the guest's earlier operations.
+                if let Some(writer) = &writer
+                    && self.streams.awaits(handle, writer)
+                {
+                    self.tell(writer, handle, &ToDeputy::Finish, None)?;
+                }
+                let writer = writer.map(|writer| writer.pid);
+                let appended = self.streams.append(handle, writer, data);
+                if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
+                    self.tell_streams()?;
+                }
+                return Ok(());
+            }
+            Some(HandleOp::Close) if self.streams.pass_close(handle, header.pid.get(), &frame.payload) => {
+                return Ok(());
+            }
+            _ => {}
+        }
+        let answered = op.is_none_or(HandleOp::is_answered);
+        let Some(deputy) = self.deputy(header.pid.get()) else {
+            if !answered {
+                return Ok(());
+            }
+            self.node.kill(header.pid.get())?;
+            return self.fail_operation(frame.id, libc::EINTR);
+        };
+        if answered && deputy.listener() == 0 {
+            return self.answer_for_home(frame.id, op, header);
+        }
+        // Count all unknown operations under one key, since each key takes memory.
+        let operation = Operation::Object(op.map_or(0, |op| op as u32));
+        let mut passing = Passing::On;
+        if let Some(op) = op.filter(|_| answered) {
+            let gift = match op {
+                HandleOp::Send => {
+                    self.stand_ins.note(data)?;
+                    self.streams.pass_gift(frame.id, &frame.payload, data)?
+                }
+                _ => None,
+            };
+            let pass = || self.streams.pass_operation(op, header, frame.id, &frame.payload);
+            passing = gift.unwrap_or_else(pass);
+            match passing {
+                Passing::Kept => return Ok(()),
+                Passing::TooMuch => return Err(flooded()),
+                Passing::Failed(libc::EPIPE) => return self.break_pipe(frame.id, &frame.payload),
+                Passing::Failed(errno) => return self.fail_operation(frame.id, errno),
+                _ => {}
+            }
+        }
+        if answered {
+            deputy.count_home_call(operation, frame.payload.len());
+            self.end_spares_for_operation(&deputy, header)?;
+        }
+        if header.area_length.get() > 0 {
+            self.give_area(&deputy)?;
+        }
+        if op == Some(HandleOp::Open) {
+            // The deputy does not know FUSE inode numbers. Send it an `O_PATH` descriptor, or the open file
+            // if that holds a lock.
+            let (node, open) = (header.handle.get(), <[u8; 8]>::try_from(data));
+            let is_open = open.is_ok();
+            let file = match open {
+                Ok(open) => self.files.give_locked(u64::from_le_bytes(open), node),
+                Err(_) => self.files.path_descriptor(node),
+            };
+            return match file {
+                Err(errno) => self.fail_operation(frame.id, errno),
+                Ok(descriptor) => {
+                    self.pending
+                        .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+                    let message = ToDeputy::Open {
+                        handle: self.new_handles(1),
+                        flags: header.argument.get() as u32,
+                        offset: header.offset.get(),
+                        is_open,
+                    };
+                    self.tell(&deputy, frame.id, &message, Some(descriptor))
+                }
+            };
+        }
+        if !self.shared.is_empty() {
+            if op == Some(HandleOp::Close) {
+                // Closing releases record locks, so the deputy needs a descriptor to close.
+                let has_locks = !lock(&deputy.status).lock_files.is_empty();
+                if has_locks {
+                    self.lend(&deputy, header.handle.get())?;
+                }
+                lock(&deputy.status).lent.remove(&header.handle.get());
+            } else {
+                self.lend(&deputy, header.handle.get())?;
+            }
+            if op == Some(HandleOp::Send) {
+                for object in message::decode_outgoing(data)?.1 {
+                    if let Passed::Handle(handle) = object {
+                        self.lend(&deputy, handle)?;
+                    }
+                }
+            }
+        }
+        if op == Some(HandleOp::Share) {
+            return self.share(&deputy, frame.id, header.handle.get());
+        }
+        if op == Some(HandleOp::Send) && !self.streams.is_empty() {
+            for object in message::decode_outgoing(data)?.1 {
+                if let Passed::Handle(handle) = object {
+                    self.streams.give_away(handle);
+                }
+            }
+        }
+        if answered {
+            self.pending
+                .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+        }
+        self.deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
+        match passing {
+            Passing::Begin => self.want_stream(&deputy, handle),
+            _ => Ok(()),
+        }
+    }
+
+    /// Handles the node's cancellation of a request. The request still gets a reply.
+    pub(crate) fn cancel(&self, id: u64) -> Result<(), SessionError> {
+        let is_homeward = |what: Option<&mut Outstanding>| matches!(what, Some(Outstanding::Homeward(_)));
+        if self.pending.with(id, is_homeward) && self.pending.remove(id).is_some() {
+            return self.fail_call(id, libc::EINTR);
+        }
+        let deputy = match self.pending.interrupt(id) {
+            Some(deputy) => Some(deputy),
+            None => match self.streams.cancel(id) {
+                Some(Cancelled::Kept(Kind::Call)) => return self.fail_call(id, libc::EINTR),
+                Some(Cancelled::Kept(_)) => return self.fail_operation(id, libc::EINTR),
+                // The request may have reached the deputy in the meantime.
+                Some(Cancelled::Passing) => self.pending.interrupt(id),
+                None => None,
+            },
+        };
+        let Some(deputy) = deputy else {
+            return Ok(());
+        };
+        let _sent = lock(&deputy.status);
+        self.deliver(&deputy, Kind::Cancel, id, &[])
+    }
+
+    /// Forwards a request that was deferred behind buffered stream writes. Skips the waits for deputies: the
+    /// link's reader has already done those, and the caller may be the thread that would have to complete
+    /// newer ones.
+    pub(crate) fn pass_on(
+        self: &Arc<Self>,
+        kind: Kind,
+        id: u64,
+        payload: Vec<u8>,
+    ) -> Result<(), SessionError> {
+        let frame = Frame { kind, id, payload };
+        match kind {
+            Kind::Call => self.pass_call(&frame),
+            _ => self.pass_operation(&frame),
+        }
+    }
+
+    /// Explains to the user why a program that runs natively cannot be executed on the node.
+    fn tell_unusable(&self, pid: u32, program: &Path, why: &str) -> Result<(), SessionError> {
+        let program = wire::presentable(&program.to_string_lossy());
+        let text = format!("execve: {program} {why}; `afield run --on home` runs it at home");
+        self.notice_once(pid, text)
+    }
+
+    /// Shows a notice from the node to the user of a guest's job, suppressing duplicates.
+    pub(crate) fn notice(&self, pid: u32, text: &str) -> Result<(), SessionError> {
+        self.notice_once(pid, format!("node {}: {}", self.name, wire::presentable(text)))
+    }
+
+    pub(crate) fn notice_once(&self, pid: u32, text: String) -> Result<(), SessionError> {
+        let Some(root) = self.deputy(pid).and_then(|deputy| self.deputy(deputy.job)) else {
+            return Ok(());
+        };
+        {
+            let mut status = lock(&root.status);
+            if status.noticed.len() >= NOTICES_MAX || !status.noticed.insert(text.clone()) {
+                return Ok(());
+            }
+        }
+        self.tell(&root, 0, &ToDeputy::Notice(text), None)
+    }
+
+    /// Sends a deputy the memory area shared with the embedded node, unless it already has it.
+    fn give_area(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
+        let Some(area) = &self.area else {
+            return Err(SessionError::Violation(
+                "contents in memory that is not shared".to_owned(),
+            ));
+        };
+        if std::mem::replace(&mut lock(&deputy.status).has_area, true) {
+            return Ok(());
+        }
+        let copy = rustix::io::fcntl_dupfd_cloexec(area, 3)?;
+        self.tell(deputy, 0, &ToDeputy::Area, Some(copy))
+    }
+
+    pub(crate) fn unfork(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
+        if self.give_back_spare(parent, pid)? {
+            return Ok(());
+        }
+        let Some(child) = self.deputy(pid) else {
+            return Ok(());
+        };
+        if child.maker != Some(parent) {
+            return Err(SessionError::Violation(format!(
+                "{pid} was not created by {parent}"
+            )));
+        }
+        {
+            let mut status = lock(&child.status);
+            status.ending = true;
+            status.hidden = true;
+        }
+        // A sibling's parent may not be a deputy, in which case the child can only be killed.
+        let keeper = child.parent.unwrap_or(parent);
+        match self.deputy(keeper).filter(|keeper| !lock(&keeper.status).ending) {
+            // Keep the child's channel open until it is gone. Otherwise it would exit on its own, visibly.
+            Some(keeper) => self.tell(&keeper, 0, &ToDeputy::Unfork { pid }, None),
+            // No parent remains that could observe the exit.
+            None => {
+                self.unregister(pid);
+                Ok(())
+            }
+        }
+    }
+
+    pub(crate) fn exit(&self, exit: Exit) -> Result<(), SessionError> {
+        if self.streams.keep_exit(exit) {
+            return Ok(());
+        }
+        let Exit { pid, status, usage } = exit;
+        let Some(deputy) = self.deputy(pid) else {
+            // The deputy is already gone, but its parent may be waiting for the resource usage.
+            let killed = self.killed.take(pid);
+            return match killed {
+                Some((parent, children)) => self.tell_usage(parent, pid, usage, &children).map(drop),
+                None => Ok(()),
+            };
+        };
+        let children = {
+            let mut own = lock(&deputy.status);
+            own.ending = true;
+            own.executes = None;
+            own.dumps = libc::WIFSIGNALED(status) && libc::WCOREDUMP(status);
+            own.children_usage
+        };
+        // The deputy's own exit may have been recorded just now.
+        self.killed.take(pid);
+        deputy.job_record.add_usage(&usage);
+        if let Some(parent) = deputy.parent
+            && self.tell_usage(parent, pid, usage, &children)?
+        {
+            self.exiting.ends(pid);
+        }
+        if deputy.pid == deputy.job
+            && let Some(supervisor) = &deputy.job_record.supervisor
+        {
+            supervisor.tell_used(&deputy, &usage);
+            supervisor.charge(pid, usage, &children);
+        }
+        self.forget_spares_of(pid)?;
+        // Release the guest's streams before its exit becomes visible.
+        self.streams.left(pid);
+        self.tell(&deputy, 0, &ToDeputy::Exit { status }, None)
+    }
+
+    /// Sends a child's resource usage to its parent's deputy, in any session. Returns `false` if the parent
+    /// is not a guest of this node.
+    fn tell_usage(
+        &self,
+        parent: u32,
+        pid: u32,
+        mut usage: Usage,
+        children: &Usage,
+    ) -> Result<bool, SessionError> {
+        usage.add(children);
+        let tell = |session: &Self, parent: &DeputyEntry| {
+            lock(&parent.status).ended_children.insert(pid, usage);
+            session.tell(parent, 0, &ToDeputy::ChildUsage { pid, usage }, None)
+        };
+        if let Some(parent) = self.deputy(parent) {
+            return tell(self, &parent).map(|()| true);
+        }
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        let sessions = agent.map(|agent| agent.sessions()).unwrap_or_default();
+        let elsewhere = |session: Arc<Self>| session.deputy(parent).map(|parent| (session, parent));
+        if let Some((session, parent)) = sessions.into_iter().find_map(elsewhere)
+            && let Err(error) = tell(&session, &parent)
+        {
+            // The error concerns the other session and must not end this one.
+            debug!("node {}: {error}", session.name);
+        }
+        Ok(false)
+    }
+
+    /// Makes a deputy reap a child that its guest has already waited for on the node.
+    pub(crate) fn reap(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
+        let Some(deputy) = self.deputy(parent) else {
+            return Ok(());
+        };
+        deputy.count_child(pid);
+        self.exiting.is_awaited(parent, pid);
+        self.tell(&deputy, 0, &ToDeputy::Reap { pid }, None)
+    }
+
+    pub(crate) fn unsupported(&self, pid: u32, call: u32, number: i32) -> Result<(), SessionError> {
+        let Some(root) = self.verbose_root(pid) else {
+            return Ok(());
+        };
+        {
+            let mut status = lock(&root.status);
+            if status.told.len() >= TOLD_MAX || !status.told.insert(call) {
+                return Ok(());
+            }
+        }
+        let text = self.refusal(pid, call, number);
+        self.tell(&root, 0, &ToDeputy::Notice(text), None)
+    }
+
+    /// Like [`unsupported`](Self::unsupported), reports a failed system call, but with the node's reason.
+    /// Duplicates are suppressed.
+    pub(crate) fn refused(&self, pid: u32, call: u32, number: i32, why: &str) -> Result<(), SessionError> {
+        if self.verbose_root(pid).is_none() {
+            return Ok(());
+        }
+        let text = self.refusal(pid, call, number);
+        self.notice_once(pid, format!("{text}: {}", wire::presentable(why)))
+    }
+
+    /// With `-v`, says why a guest cannot come home for something that is possible only there.
+    pub(crate) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
+        if self.verbose_root(pid).is_some() {
+            // If the deputy's channel has failed, its session hears of that.
+            let _ = self.notice_once(pid, format!("process {pid} cannot come home for {what}: {why}"));
+        }
+    }
+
+    /// Returns the root deputy of a guest's job if the job runs in verbose mode.
+    fn verbose_root(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
+        let deputy = self.deputy(pid)?;
+        self.deputy(deputy.job).filter(|root| root.verbose)
+    }
+
+    fn refusal(&self, pid: u32, call: u32, number: i32) -> String {
+        let name =
+            syscalls::row(call).map_or_else(|| format!("system call {call}"), |row| row.name.to_owned());
+        let error = errno::name(number).map_or_else(|| number.to_string(), str::to_owned);
+        let command = self
+            .deputy(pid)
+            .map_or_else(String::new, |deputy| lock(&deputy.status).command.clone());
+        let program = command.split(' ').next().unwrap_or_default();
+        format!("{program} ({pid}): {name} is not supported on a node and fails with {error}")
+    }
+}
+
+/// Returns the error for a node that sends more stream requests than guests can have in flight.
+fn flooded() -> SessionError {
+    SessionError::Violation("too many requests about a connection".to_owned())
+}
+
+/// Returns whether a system call can make a guest's file permissions differ from other guests'. This includes
+/// `prctl`, whose capability options are forwarded to home.
+pub(crate) fn changes_rights(number: u32) -> bool {
+    matches!(
+        number,
+        nr::SETUID
+            | nr::SETGID
+            | nr::SETREUID
+            | nr::SETREGID
+            | nr::SETRESUID
+            | nr::SETRESGID
+            | nr::SETFSUID
+            | nr::SETFSGID
+            | nr::SETGROUPS
+            | nr::CAPSET
+            | nr::PRCTL
+    )
+}
+
+/// Returns whether a call is a `prctl` that does not affect capabilities.
+fn is_harmless(number: u32, option: u64) -> bool {
+    let rights = [
+        libc::PR_CAPBSET_DROP,
+        libc::PR_SET_SECUREBITS,
+        libc::PR_CAP_AMBIENT,
+    ];
+    number == nr::PRCTL && !rights.contains(&(option as i32))
+}
+
+/// Returns the pid of the deputy that executes a frame's request entirely by itself, if any.
+fn deputy_of(frame: &Frame) -> Option<u32> {
+    match frame.kind {
+        Kind::Call => wire::split::<CallHeader>(&frame.payload, "call")
+            .ok()
+            .map(|(header, _)| header.pid.get()),
+        // The agent performs `Append` writes itself.
+        Kind::Handle => wire::split::<HandleHeader>(&frame.payload, "operation")
+            .ok()
+            .filter(|(header, _)| HandleOp::from_wire(header.op.get()) != Some(HandleOp::Append))
+            .map(|(header, _)| header.pid.get()),
+        Kind::File => is_record_lock(&frame.payload).then(|| asker_of(&frame.payload)),
+        _ => None,
+    }
+}
+
+/// Returns the pid that issued a file request, as reported by the node.
+pub(crate) fn asker_of(request: &[u8]) -> u32 {
+    RequestHeader::ref_from_prefix(request).map_or(0, |(header, _)| header.pid)
+}
+
+/// Joins NUL-separated arguments with spaces.
+pub(crate) fn words_of(arguments: &[u8]) -> String {
+    let arguments = arguments.strip_suffix(b"\0").unwrap_or(arguments);
+    let line: Vec<u8> = arguments
+        .iter()
+        .map(|&byte| if byte == 0 { b' ' } else { byte })
+        .collect();
+    String::from_utf8_lossy(&line).into_owned()
+}
+
+/// Logs, at trace level, a file request that a guest waits for.
+fn trace_file(files: &FileService, (pid, cause): (u32, Cause), request: &[u8], reply: &[u8]) {
+    let Ok((header, body)) = RequestHeader::ref_from_prefix(request) else {
+        return;
+    };
+    let error = ReplyHeader::read_from_prefix(reply).map_or(0, |(reply, _)| reply.error);
+    let path = files
+        .path_descriptor(header.node)
+        .ok()
+        .and_then(|way| std::fs::read_link(format!("/proc/thread-self/fd/{}", way.as_raw_fd())).ok());
+    tracing::trace!(
+        pid,
+        ?cause,
+        opcode = ?Opcode::from_wire(header.opcode),
+        node = header.node,
+        ?path,
+        error,
+        "waits: {}",
+        body[..body.len().min(64)].escape_ascii()
+    );
+}

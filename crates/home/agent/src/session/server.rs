@@ -1,0 +1,300 @@
+//! Home's RPC handlers for calls from the node. They run on the thread that reads the link, in link order.
+
+use std::sync::Arc;
+
+use afield_home_sys::thread::lock;
+use afield_link::control::{
+    ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_TOLD, DescriptorChange, Held, Home, NAME_BYTES_MAX,
+    OPENED_TOLD, PROGRAM,
+};
+use afield_link::wire::{self, SpawnError, Usage};
+use afield_proto::messages::ToDeputy;
+use afield_proto::trips::Operation;
+use afield_rpc::{Answer, CallError};
+
+use super::requests::words_of;
+use super::streams::{Exit, Holder};
+use super::{Outstanding, Session, SessionError};
+use crate::coordination::{CircuitEvent, CircuitMessage};
+use crate::process::deputies::DeputyEntry;
+
+/// Implements the `Home` RPC interface for one session.
+pub(crate) struct Server<'a> {
+    /// The session whose node makes the calls.
+    pub session: &'a Arc<Session>,
+}
+
+impl Home for Server<'_> {
+    type Fault = SessionError;
+
+    fn fork(
+        &self,
+        pid: u32,
+        exit_signal: u32,
+        sibling: bool,
+        alone: bool,
+        answer: Answer<Result<u32, i32>>,
+    ) -> Result<(), SessionError> {
+        let Some(deputy) = self.session.deputy(pid) else {
+            return Ok(answer.send(&Err(libc::ESRCH))?);
+        };
+        deputy.count_home_call(Operation::Fork, 0);
+        let wants_spares = alone && !sibling && self.session.lacks_spare(&deputy);
+        let what = Outstanding::Fork {
+            deputy: Arc::clone(&deputy),
+            sibling,
+            wants_spares,
+            answer,
+        };
+        let id = self.session.pending.insert_unnumbered(what)?;
+        self.session.streams.forking(pid, id);
+        let message = ToDeputy::Fork { exit_signal, sibling };
+        self.session.tell(&deputy, id, &message, None)
+    }
+
+    fn forked(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
+        self.session.forked_ahead(parent, pid)
+    }
+
+    fn unfork(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
+        self.session.unfork(parent, pid)
+    }
+
+    fn exec(&self, pid: u32, name: Vec<u8>, arguments: Vec<u8>) -> Result<(), SessionError> {
+        bounded("name", &name, NAME_BYTES_MAX)?;
+        bounded("arguments", &arguments, ARGUMENTS_BYTES_MAX)?;
+        let Some(deputy) = self.session.deputy(pid) else {
+            return Ok(());
+        };
+        deputy.job_record.executed(pid);
+        let no_root = {
+            let mut status = lock(&deputy.status);
+            status.command = words_of(&arguments);
+            status.program.executed();
+            status.made = 0;
+            status.executes = None;
+            status.no_root
+        };
+        let executed = ToDeputy::Exec {
+            name,
+            arguments,
+            capabilities: self.session.files.executes(pid, no_root),
+        };
+        self.session.tell(&deputy, 0, &executed, None)
+    }
+
+    fn name(&self, pid: u32, name: Vec<u8>) -> Result<(), SessionError> {
+        bounded("name", &name, NAME_BYTES_MAX)?;
+        match self.session.deputy(pid) {
+            Some(deputy) => self.session.tell(&deputy, 0, &ToDeputy::Name(name), None),
+            None => Ok(()),
+        }
+    }
+
+    fn ignores(&self, pid: u32, signal: u32, ignored: bool) -> Result<(), SessionError> {
+        let stops = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
+        if !stops.contains(&(signal as i32)) {
+            return Err(SessionError::Violation(format!(
+                "signal {signal} is not a terminal stop signal"
+            )));
+        }
+        match self.session.deputy(pid) {
+            Some(deputy) => self
+                .session
+                .tell(&deputy, 0, &ToDeputy::Ignores { signal, ignored }, None),
+            None => Ok(()),
+        }
+    }
+
+    fn title(&self, pid: u32, arguments: Vec<u8>) -> Result<(), SessionError> {
+        bounded("arguments", &arguments, ARGUMENTS_BYTES_MAX)?;
+        let Some(deputy) = self.session.deputy(pid) else {
+            return Ok(());
+        };
+        lock(&deputy.status).command = words_of(&arguments);
+        self.session.tell(&deputy, 0, &ToDeputy::Title(arguments), None)
+    }
+
+    fn exit(&self, pid: u32, status: i32, usage: Usage) -> Result<(), SessionError> {
+        self.session.exit(Exit { pid, status, usage })
+    }
+
+    fn reap(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
+        self.session.reap(parent, pid)
+    }
+
+    fn opened(&self, nodes: Vec<u64>) -> Result<(), SessionError> {
+        if nodes.len() > OPENED_TOLD {
+            return Err(SessionError::Violation(format!(
+                "too many opened files reported: {}",
+                nodes.len()
+            )));
+        }
+        self.session.files.opened_beside(&nodes);
+        Ok(())
+    }
+
+    fn stop(&self, pid: u32, signal: u32) -> Result<(), SessionError> {
+        let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
+        if !stops.contains(&(signal as i32)) {
+            return Err(SessionError::Violation(format!(
+                "signal {signal} is not a stop signal"
+            )));
+        }
+        match self.session.deputy(pid) {
+            Some(deputy) => {
+                lock(&deputy.status).stopping = true;
+                self.session.tell(
+                    &deputy,
+                    0,
+                    &ToDeputy::Stop {
+                        signal,
+                        agent: std::process::id(),
+                    },
+                    None,
+                )
+            }
+            None => Ok(self.session.node.release(pid)?),
+        }
+    }
+
+    fn needs_cpu(&self, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
+        self.session.needs_cpu(pid, need)
+    }
+
+    fn crashes(&self, pid: u32, core: u64) -> Result<(), SessionError> {
+        self.session.crashes(pid, core)
+    }
+
+    fn unsupported(&self, pid: u32, call: u32, errno: i32) -> Result<(), SessionError> {
+        self.session.unsupported(pid, call, errno)
+    }
+
+    fn refused(&self, pid: u32, call: u32, errno: i32, why: String) -> Result<(), SessionError> {
+        self.session.refused(pid, call, errno, &why)
+    }
+
+    fn deserted(&self, pid: u32) -> Result<(), SessionError> {
+        match self.session.deputy(pid) {
+            Some(deputy) => self.session.tell(&deputy, 0, &ToDeputy::Deserted, None),
+            None => Ok(()),
+        }
+    }
+
+    fn notice(&self, pid: u32, text: String) -> Result<(), SessionError> {
+        self.session.notice(pid, &text)
+    }
+
+    fn vacate(&self, answer: Answer<u32>) -> Result<(), SessionError> {
+        self.session.vacate(answer);
+        Ok(())
+    }
+
+    fn farewell(&self, why: String) -> Result<(), SessionError> {
+        Err(SessionError::Farewell(wire::presentable(&why)))
+    }
+
+    fn released(&self, handle: u64) -> Result<(), SessionError> {
+        self.session.shared.remove(handle);
+        self.session.streams.let_go(handle, Holder::Agent);
+        Ok(())
+    }
+
+    fn lent(&self, end: u64) -> Result<(), SessionError> {
+        self.pass(end, CircuitEvent::Lent)
+    }
+
+    fn give_up(&self, end: u64) -> Result<(), SessionError> {
+        self.pass(end, CircuitEvent::GivesUp)
+    }
+
+    fn returned(&self, end: u64, state: Vec<u8>) -> Result<(), SessionError> {
+        self.pass(end, CircuitEvent::Returned(state))
+    }
+
+    fn mark(&self, way: u64, mark: u64) -> Result<(), SessionError> {
+        // A guest that receives the messages sent before this mark must also see earlier child exits.
+        self.session.exiting.settle();
+        self.pass(way, CircuitEvent::Mark(mark))
+    }
+
+    fn part(&self, way: u64) -> Result<(), SessionError> {
+        self.pass(way, CircuitEvent::Parted)
+    }
+
+    fn ping(&self) -> Result<(), SessionError> {
+        Ok(())
+    }
+
+    fn descriptors(&self, pid: u32, mut changes: Vec<DescriptorChange>) -> Result<(), SessionError> {
+        let program = changes.iter().position(|change| change.number == PROGRAM);
+        let program = program.map(|place| changes.swap_remove(place).now);
+        // The deputy may have exited meanwhile.
+        if let (Some(program), Some(deputy)) = (program, self.session.deputy(pid)) {
+            let program = match program {
+                Held::File(node) => self.session.files.way_at_hand(node),
+                _ => None,
+            };
+            let executed = program.and_then(|program| self.session.executed.keep(&program));
+            lock(&deputy.status).executes = executed;
+        }
+        let most = DESCRIPTORS_TOLD as usize;
+        if changes.len() > most || changes.iter().any(|change| change.number >= DESCRIPTORS_TOLD) {
+            return Err(SessionError::Violation(format!("descriptors beyond {most}")));
+        }
+        match self.session.deputy(pid) {
+            Some(deputy) => self
+                .session
+                .tell(&deputy, 0, &ToDeputy::Descriptors(changes), None),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Server<'_> {
+    /// Forwards the node's message about a delegated mailbox connection to the coordination thread.
+    fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
+        let session = self.session.number;
+        self.session.journal.pass(CircuitMessage { session, end, event });
+        Ok(())
+    }
+}
+
+/// Fails with a protocol violation if a field from the node exceeds `max` bytes.
+fn bounded(what: &str, bytes: &[u8], max: usize) -> Result<(), SessionError> {
+    match bytes.len() {
+        length if length > max => Err(SessionError::Violation(format!("{what} of {length} bytes"))),
+        _ => Ok(()),
+    }
+}
+
+impl Session {
+    /// Handles the node's reply to a request to start a guest.
+    pub(crate) fn started(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        result: Result<Result<(), SpawnError>, CallError>,
+    ) -> Result<(), SessionError> {
+        let result = match result {
+            Ok(result) => result,
+            // The session's shutdown reports the reason to the deputy.
+            Err(_) if self.is_over() => return Ok(()),
+            Err(error) => Err(SpawnError {
+                step: error.to_string(),
+                errno: libc::EIO,
+            }),
+        };
+        let pid = deputy.pid;
+        if !self.deputy(pid).is_some_and(|other| Arc::ptr_eq(&other, deputy)) {
+            return Ok(());
+        }
+        {
+            let way = self.files.end_start(pid);
+            let mut status = lock(&deputy.status);
+            status.directory.extend(way);
+            status.started = true;
+            status.ending |= result.is_err();
+        }
+        self.tell(deputy, 0, &ToDeputy::Spawned(result), None)
+    }
+}

@@ -1,0 +1,896 @@
+//! Read-ahead and write-behind, which let guests use connections without round trips to home.
+//!
+//! Once a guest has used a TCP or UNIX connection of its own (connected or accepted) a few times, home pushes
+//! its state to the node. Before any frame to the node, the session checks the connections that had events
+//! and first sends their new data, EOF status and write credit ([`afield_link::streams`]). A guest that could
+//! have learned of an event from any process at home can therefore also observe it. The node serves reads and
+//! accepts writes whenever it knows what home's kernel would answer, and reports both in link order. It
+//! forwards all other requests, each of which invalidates its pushed state.
+//!
+//! Written data must reach the peer socket before any process can learn of the write, which a guest on the
+//! same node can do immediately. Connections with both ends in guests of one node therefore get read-ahead
+//! but no write-behind. Home recognizes them by their addresses.
+//!
+//! **Read-ahead.** Data is only peeked (`MSG_PEEK`), up to about 4 MiB, and stays in home's kernel until the
+//! guest has read it. The peer's window, `FIONREAD` and unread bytes at close thus behave natively. If a
+//! similar amount of read-ahead has gone unused, only readiness is reported. Home peeks again when the node
+//! has less than 256 KiB left, or when half as much as it holds has newly arrived. Home's kernel sizes the
+//! receive buffer for the latency to the peer, not to the guest, so the agent enlarges it for remote guests
+//! by briefly setting `SO_RCVLOWAT`.
+//!
+//! **Write-behind.** The link's reader executes these writes before any later frame from that node. Credit
+//! accounts for the kernel's per-packet overhead. If the kernel still accepts less, the agent buffers the
+//! rest, and later writes, closes and descriptor passing queue behind it (`passing`). `shutdown` succeeds
+//! immediately and takes effect once the buffer has drained.
+//!
+//! **UNIX sockets** get read-ahead as long as no ancillary data arrives. They get no write-behind, because
+//! the owner of the other end is unknown.
+//!
+//! **Exclusions.** A connection that other processes may read is not pushed: one that was inherited, or
+//! passed to or from a process at home. Neither is one with urgent data, `SO_RCVLOWAT`, `TCP_NOTSENT_LOWAT`
+//! or an upper-layer protocol (`TCP_ULP`).
+//!
+//! **Signal ordering.** If a process at home sends a signal and then writes a byte, the signal reaches the
+//! guest first, although it takes another path. Before pushing data, the agent checks whether the deputy has
+//! pending signals (`DeputyEntry::has_news`, which inspects where the deputy's main thread sleeps). If so, it
+//! invalidates the node's state, and the deputy's reply to the resulting request follows the signals.
+//! Similarly, a guest that reads a byte sees all earlier readiness events on other descriptors that it polls.
+//!
+//! **Inherited pipes, terminals and regular files** also get write-behind if the node is remote. Home sends
+//! only write credit for them, since other processes may write to them too. A job's exit is delayed until all
+//! its guests' output has been written. Inherited pipes get read-ahead, with `tee` instead of `MSG_PEEK`, as
+//! long as no process at home may read them (`readers`).
+//!
+//! **An embedded node** receives the socket itself instead of its data (`link::fd_channel`), and each update
+//! says how much it may read. These descriptors are in a table that the session's main thread does not share,
+//! so `ss -p` and `fuser -k` do not find the session.
+
+mod passing;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use afield_home_sys::stream::{Course, course_of};
+use afield_home_sys::thread::lock;
+use afield_link::fd_channel::FdChannel;
+use afield_link::piggyback::{News as Going, Piggyback};
+use afield_link::streams;
+use afield_proto::messages::ToDeputy;
+use afield_streams::flow::{Flow, Guests, Notes, TooMuch, unknown};
+use afield_streams::input::{self, Input};
+use afield_streams::output::{self, Output};
+use afield_streams::readers::{self, Others};
+use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
+use tracing::{debug, warn};
+
+pub(super) use self::passing::{Cancelled, Exit};
+use super::{Outstanding, Session, SessionError};
+use crate::process::deputies::DeputyEntry;
+use crate::process::facts::Facts;
+
+/// Number of reads or writes on a connection before read-ahead and write-behind start, since their setup has
+/// a cost.
+const MOVES_MIN: u32 = 3;
+
+/// Limits on streams with read-ahead or write-behind per node: an absolute maximum, and a divisor of the
+/// agent's open file limit.
+const FLOWS_MAX: usize = 4096;
+const DESCRIPTORS_PART: u64 = 4;
+
+/// Maximum read-ahead bytes sent before one frame, to a remote and to an embedded node. Further data is only
+/// announced.
+const AHEAD_BYTES: usize = 60 << 10;
+const AHEAD_BYTES_NEAR: usize = 128 << 10;
+
+/// Maximum number of consecutive update rounds for data that does not fit in one.
+const ROUNDS_MAX: usize = 16;
+
+const EVENTS: usize = 64;
+
+/// An owner that keeps a stream open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Holder {
+    /// The guest with this pid.
+    Guest(u32),
+    /// The future child of the pending fork request with this id.
+    Fork(u64),
+    /// The agent, while the stream is shared for passing between guests.
+    Agent,
+}
+
+/// The agent's record of a stream that guests hold.
+#[derive(Debug, Default)]
+struct Entry {
+    holders: HashSet<Holder>,
+    local: Option<SocketAddr>,
+    /// Only guests hold the stream, and no urgent data has arrived.
+    own: bool,
+    /// The stream is a pipe, terminal or file that the job inherited from home.
+    inherited: bool,
+    /// A guest holding the stream has migrated away.
+    taken_along: bool,
+    moves: u32,
+    /// Number of outstanding requests on the stream.
+    asked: u32,
+    /// Id of the latest request on the stream.
+    after: u64,
+    /// The stream's descriptor has been requested from the deputy.
+    wanted: bool,
+    flow: Option<Box<Flow>>,
+}
+
+impl Entry {
+    /// Permanently disables read-ahead and write-behind for the stream.
+    fn give_up(&mut self) {
+        self.own = false;
+        if let Some(flow) = &mut self.flow {
+            flow.give_up();
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    entries: HashMap<u64, Entry>,
+    /// Maps the id of each outstanding request to its stream's handle.
+    asked: HashMap<u64, u64>,
+    /// Number of guest connections with each local address.
+    locals: HashMap<SocketAddr, u32>,
+    /// Handles of the connections with read-ahead, by peer address.
+    peers: HashMap<SocketAddr, Vec<u64>>,
+    /// The guests' deputies, by pid.
+    deputies: HashMap<u32, Weak<DeputyEntry>>,
+    /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
+    news: HashMap<u64, bool>,
+    /// Closed streams that a migrating guest may bring back, each with its last request id. They count toward
+    /// `flows` until the node has been sent an invalidation.
+    withdrawn: Vec<(u64, u64)>,
+    /// Streams whose deferred requests can now proceed.
+    free: VecDeque<u64>,
+    /// Guest exits deferred until their output has been written.
+    exits: Vec<Exit>,
+    /// Id of the deferred request being forwarded, and whether its guest has cancelled it.
+    passing: Option<(u64, bool)>,
+    scratch: Vec<u8>,
+}
+
+/// Read-ahead and write-behind state for the streams of a session's guests.
+#[derive(Debug)]
+pub(crate) struct Streams {
+    known: Mutex<Known>,
+    entries: AtomicUsize,
+    flows: AtomicUsize,
+    /// The epoll instance that watches all streams whose state is pushed to the node.
+    epoll: OwnedFd,
+    wake: OwnedFd,
+    unfinished: AtomicBool,
+    /// Number of threads currently sending updates in a loop.
+    telling: AtomicUsize,
+    budget: usize,
+    most_flows: usize,
+    /// Channel that passes sockets to an embedded node.
+    fd_channel: Option<Arc<FdChannel>>,
+}
+
+impl Streams {
+    /// Creates the stream table. `fd_channel` is given for an embedded node, which receives the sockets
+    /// themselves.
+    pub fn new(fd_channel: Option<Arc<FdChannel>>) -> std::io::Result<Self> {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        Ok(Self {
+            known: Mutex::default(),
+            entries: AtomicUsize::new(0),
+            flows: AtomicUsize::new(0),
+            epoll,
+            wake,
+            unfinished: AtomicBool::new(false),
+            telling: AtomicUsize::new(0),
+            budget: match fd_channel {
+                Some(_) => AHEAD_BYTES_NEAR,
+                None => AHEAD_BYTES,
+            },
+            most_flows: descriptors.map_or(FLOWS_MAX, |most| {
+                FLOWS_MAX.min((most / DESCRIPTORS_PART) as usize)
+            }),
+            fd_channel,
+        })
+    }
+
+    /// Returns the descriptors for the event loop to watch: stream events, and wakeups from other threads.
+    /// Wakeups need their own descriptor, because any thread that writes to the link consumes the stream
+    /// events.
+    pub fn calls(&self) -> [BorrowedFd<'_>; 2] {
+        [self.epoll.as_fd(), self.wake.as_fd()]
+    }
+
+    /// Returns whether no streams are tracked.
+    pub fn is_empty(&self) -> bool {
+        self.entries.load(Ordering::Acquire) == 0
+    }
+
+    /// Returns whether stream updates remain to be sent to the node.
+    pub fn is_unfinished(&self) -> bool {
+        self.unfinished.load(Ordering::Acquire)
+    }
+
+    /// Records a guest's connection. `local` is its local TCP address, if any; `own` means that the guest
+    /// connected or accepted it.
+    pub fn connected(&self, pid: u32, handle: u64, local: Option<SocketAddr>, own: bool) {
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        let entry = known.entries.entry(handle).or_default();
+        entry.holders.insert(Holder::Guest(pid));
+        entry.own = own;
+        let before = std::mem::replace(&mut entry.local, local);
+        if let Some(local) = local {
+            *known.locals.entry(local).or_default() += 1;
+        }
+        if let Some(before) = before {
+            release(&mut known.locals, before);
+        }
+        // Disable write-behind for the other end, whose peer is now a guest.
+        let others = local.and_then(|local| known.peers.get(&local));
+        for other in others.into_iter().flatten() {
+            if let Some(flow) = known.entries.get_mut(other).and_then(|entry| entry.flow.as_mut()) {
+                flow.writes = false;
+                known.news.entry(*other).or_default();
+            }
+        }
+        self.entries.store(known.entries.len(), Ordering::Release);
+    }
+
+    /// Records that a guest has inherited a pipe, or a writable terminal or regular file.
+    pub fn inherited(&self, pid: u32, handle: u64) {
+        if self.fd_channel.is_some() {
+            return;
+        }
+        let mut known = lock(&self.known);
+        let entry = known.entries.entry(handle).or_default();
+        entry.holders.insert(Holder::Guest(pid));
+        // Start on first use, since programs rarely print or read just once.
+        (entry.inherited, entry.own, entry.moves) = (true, true, MOVES_MIN - 1);
+        self.entries.store(known.entries.len(), Ordering::Release);
+    }
+
+    /// Rechecks the write credit of a guest's outputs, because its file size limit may have changed.
+    pub fn look_at_outputs(&self, pid: u32) {
+        if self.is_empty() {
+            return;
+        }
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        for (&handle, entry) in &known.entries {
+            if entry.inherited && entry.holders.contains(&Holder::Guest(pid)) {
+                known.news.entry(handle).or_default();
+            }
+        }
+    }
+
+    /// Adds a holder to a stream.
+    pub fn hold(&self, handle: u64, holder: Holder) {
+        if self.is_empty() {
+            return;
+        }
+        if let Some(entry) = lock(&self.known).entries.get_mut(&handle) {
+            entry.holders.insert(holder);
+        }
+    }
+
+    /// Removes a holder that has closed a stream.
+    pub fn let_go(&self, handle: u64, holder: Holder) {
+        if self.is_empty() {
+            return;
+        }
+        let mut known = lock(&self.known);
+        if let Some(entry) = known.entries.get_mut(&handle) {
+            entry.holders.remove(&holder);
+        }
+        self.clear(&mut known, handle);
+    }
+
+    /// Registers a guest's deputy.
+    pub fn joined(&self, deputy: &Arc<DeputyEntry>) {
+        let deputies = &mut lock(&self.known).deputies;
+        deputies.insert(deputy.pid, Arc::downgrade(deputy));
+    }
+
+    /// Removes a guest that has exited or migrated away from all its streams.
+    pub fn left(&self, pid: u32) {
+        lock(&self.known).deputies.remove(&pid);
+        if self.is_empty() {
+            return;
+        }
+        self.await_not(pid);
+        self.replace(Holder::Guest(pid), None);
+    }
+
+    /// Stops delaying output for a deputy that has exited or been stopped.
+    pub fn await_not(&self, pid: u32) {
+        self.await_no_longer(|(other, _)| *other != pid);
+    }
+
+    /// Retains only the (deputy, command) pairs that match `is_left` among those that delay output.
+    fn await_no_longer(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        for (&handle, entry) in &mut known.entries {
+            let Some(flow) = &mut entry.flow else { continue };
+            let before = flow.awaited.len();
+            flow.awaited.retain(&is_left);
+            if flow.awaited.len() == before {
+                continue;
+            }
+            if flow.is_clear() {
+                known.free.push_back(handle);
+            }
+            known.news.entry(handle).or_default();
+            self.unfinished.store(true, Ordering::Release);
+            self.call_listener();
+        }
+    }
+
+    /// Holds a guest's streams open for the child of the pending fork request `id`.
+    pub fn forking(&self, pid: u32, id: u64) {
+        if self.is_empty() {
+            return;
+        }
+        for entry in lock(&self.known).entries.values_mut() {
+            if entry.holders.contains(&Holder::Guest(pid)) {
+                entry.holders.insert(Holder::Fork(id));
+            }
+        }
+    }
+
+    /// Adds a newly forked child as a holder of all its parent's streams.
+    pub fn forked_at_once(&self, pid: u32, child: u32) {
+        if self.is_empty() {
+            return;
+        }
+        for entry in lock(&self.known).entries.values_mut() {
+            if entry.holders.contains(&Holder::Guest(pid)) {
+                entry.holders.insert(Holder::Guest(child));
+            }
+        }
+    }
+
+    /// Completes the fork request `id`. `child` is `None` if the fork failed.
+    pub fn forked(&self, id: u64, child: Option<u32>) {
+        if !self.is_empty() {
+            self.replace(Holder::Fork(id), child.map(Holder::Guest));
+        }
+    }
+
+    fn replace(&self, holder: Holder, by: Option<Holder>) {
+        let mut known = lock(&self.known);
+        let mut had = Vec::new();
+        for (&handle, entry) in &mut known.entries {
+            if entry.holders.remove(&holder) {
+                entry.holders.extend(by);
+                had.push(handle);
+            }
+        }
+        for handle in had {
+            self.clear(&mut known, handle);
+        }
+    }
+
+    /// Removes a stream if it has no holders and nothing pending.
+    fn clear(&self, known: &mut Known, handle: u64) {
+        let stays = |entry: &Entry| {
+            !entry.holders.is_empty() || entry.flow.as_ref().is_some_and(|flow| flow.keeps(u64::MAX))
+        };
+        if known.entries.get(&handle).is_none_or(stays) {
+            return;
+        }
+        let Some(entry) = known.entries.remove(&handle) else {
+            return;
+        };
+        if let Some(local) = entry.local {
+            release(&mut known.locals, local);
+        }
+        known.news.remove(&handle);
+        if let Some(flow) = entry.flow {
+            if let Some(list) = flow.peer.and_then(|peer| known.peers.get_mut(&peer)) {
+                list.retain(|other| *other != handle);
+            }
+            if let Some(peer) = flow.peer
+                && known.peers.get(&peer).is_some_and(Vec::is_empty)
+            {
+                known.peers.remove(&peer);
+            }
+            // Deregister explicitly, since another process at home may keep the file open.
+            let _ = epoll::delete(&self.epoll, &flow.file);
+            flow.close();
+            if entry.inherited || entry.taken_along {
+                // The node may still have the stream open when a guest migrates there with it. That guest
+                // must not use credit that home no longer honours.
+                known.withdrawn.push((handle, entry.after));
+            } else {
+                self.flows.fetch_sub(1, Ordering::AcqRel);
+            }
+        }
+        self.entries.store(known.entries.len(), Ordering::Release);
+    }
+
+    /// Disables read-ahead and write-behind for a stream that is passed to a process at home.
+    pub fn give_away(&self, handle: u64) {
+        if self.is_empty() {
+            return;
+        }
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        if let Some(entry) = known.entries.get_mut(&handle) {
+            entry.give_up();
+            known.news.entry(handle).or_default();
+        }
+    }
+
+    /// Starts pushing the state of a stream that a deputy has handed over. `course` is its state when the
+    /// deputy stopped watching it.
+    fn begin(&self, handle: u64, file: OwnedFd, course: Course) {
+        let peer = rustix::net::getpeername(&file)
+            .ok()
+            .flatten()
+            .and_then(|address| SocketAddr::try_from(address).ok())
+            .map(canonical);
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        if !known.entries.contains_key(&handle) {
+            return;
+        }
+        let is_socket = rustix::net::sockopt::socket_type(&file).is_ok();
+        if !is_socket {
+            return self.begin_inherited(known, handle, file, course);
+        }
+        let flags = epoll::EventFlags::IN
+            | epoll::EventFlags::OUT
+            | epoll::EventFlags::RDHUP
+            | epoll::EventFlags::PRI
+            | epoll::EventFlags::ET;
+        if let Err(errno) = epoll::add(&self.epoll, &file, epoll::EventData::new_u64(handle), flags) {
+            return debug!("cannot read ahead on a connection: {errno}");
+        }
+        // Consume epoll's initial readiness report, which is not a new event.
+        self.look(known);
+        let happened = course_of(file.as_fd()) != course;
+        let Some(entry) = known.entries.get_mut(&handle) else {
+            return;
+        };
+        let guests = peer.is_some_and(|peer| known.locals.contains_key(&peer));
+        if let Some(peer) = peer {
+            known.peers.entry(peer).or_default().push(handle);
+        }
+        let mut flow = Flow::new(file, peer, !guests, self.fd_channel.is_some());
+        if !entry.own {
+            flow.give_up();
+        }
+        entry.flow = Some(Box::new(flow));
+        known.news.insert(handle, happened);
+        self.unfinished.store(true, Ordering::Release);
+        self.flows.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Starts pushing the state of an inherited pipe, terminal or file.
+    fn begin_inherited(&self, known: &mut Known, handle: u64, file: OwnedFd, course: Course) {
+        let flow = match input::is_input(file.as_fd()) {
+            true => {
+                let input = file.try_clone().ok().and_then(Input::new);
+                Some(match input {
+                    Some((input, own)) => Flow::input(own, input),
+                    // No read-ahead, but events must still be reported, since the deputy no longer does that.
+                    None => Flow::new(file, None, false, false),
+                })
+            }
+            false => Output::new(file).map(|(output, file)| Flow::output(file, output)),
+        };
+        let Some(flow) = flow else { return };
+        let flags = match &flow.output {
+            None => Some(epoll::EventFlags::IN),
+            Some(output) => output.tells().then_some(epoll::EventFlags::OUT),
+        };
+        if let Some(flags) = flags
+            && let data = epoll::EventData::new_u64(handle)
+            && let Err(errno) = epoll::add(&self.epoll, &flow.file, data, flags | epoll::EventFlags::ET)
+        {
+            return debug!("cannot stream an inherited descriptor: {errno}");
+        }
+        self.look(known);
+        let happened = flow.output.is_none() && course_of(flow.file.as_fd()) != course;
+        if let Some(entry) = known.entries.get_mut(&handle) {
+            let is_input = flow.output.is_none();
+            let flow = entry.flow.insert(Box::new(flow));
+            // Assume that a pipe has other readers until its holders are known.
+            if !entry.own || is_input {
+                flow.give_up();
+            }
+            known.news.insert(handle, happened);
+            self.unfinished.store(true, Ordering::Release);
+            self.flows.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    /// Records the other holders of a pipe that guests read, which enables read-ahead.
+    fn know_others(&self, handle: u64, others: Others) {
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        if let Some(entry) = known.entries.get_mut(&handle).filter(|entry| entry.own)
+            && let Some(flow) = &mut entry.flow
+        {
+            flow.know_others(others);
+            known.news.entry(handle).or_default();
+            self.unfinished.store(true, Ordering::Release);
+            self.call_listener();
+        }
+    }
+
+    /// Handles a guest that migrates away, disabling read-ahead on streams that it shares with remaining
+    /// guests. Returns the handles of its inherited pipes, terminals and files.
+    pub fn leaves(&self, pid: u32) -> Vec<u64> {
+        if self.is_empty() {
+            return Vec::new();
+        }
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        let mut inherited = Vec::new();
+        for (&handle, entry) in &mut known.entries {
+            if !entry.holders.contains(&Holder::Guest(pid)) {
+                continue;
+            }
+            entry.taken_along = true;
+            if entry.inherited {
+                inherited.push(handle);
+            }
+            // The other holders of an unused pipe are determined on its first read.
+            let is_untouched = entry.inherited && entry.flow.is_none();
+            if entry.holders.len() > 1 && !is_untouched {
+                entry.give_up();
+                known.news.entry(handle).or_default();
+            }
+        }
+        inherited
+    }
+
+    /// Discards read-ahead data that the guest has read. Returns whether the node may need an update.
+    pub fn consume(&self, handle: u64, count: u64) -> bool {
+        self.with_flow(handle, |flow| {
+            if count == streams::NOT_HERE {
+                return flow.leave();
+            }
+            let result = usize::try_from(count).map_err(|_| libc::EINVAL);
+            result
+                .and_then(|count| flow.consume(count))
+                .unwrap_or_else(|errno| {
+                    // Either the node is wrong, or a process at home has read the guest's data.
+                    debug!(handle, errno, "data that a guest has read is missing at home");
+                    flow.give_up();
+                    true
+                })
+        })
+    }
+
+    /// Delays a write to a pipe or terminal until the writer's deputy has finished its earlier commands.
+    /// Returns `true` if the caller must request a confirmation from the deputy. Writes to regular files are
+    /// not delayed, since other guests may read them by name.
+    pub fn awaits(&self, handle: u64, writer: &DeputyEntry) -> bool {
+        let mut known = lock(&self.known);
+        let flow = known
+            .entries
+            .get_mut(&handle)
+            .and_then(|entry| entry.flow.as_mut());
+        let has_reader = |flow: &Flow| flow.output.as_ref().is_some_and(Output::tells);
+        let Some((flow, order)) = flow.filter(|flow| has_reader(flow)).zip(writer.last_owed()) else {
+            return false;
+        };
+        let awaited = (writer.pid, order);
+        if !flow.awaited.contains(&awaited) {
+            flow.awaited.push(awaited);
+        }
+        writer.asks_about(order)
+    }
+
+    /// Handles a deputy's confirmation of earlier commands, releasing the output that waited for it.
+    pub fn is_done(&self, deputy: &DeputyEntry) {
+        if let Some(last) = deputy.has_carried_out() {
+            let is_left = |(pid, order): &(u32, u64)| *pid != deputy.pid || *order > last;
+            self.await_no_longer(is_left);
+        }
+    }
+
+    /// Handles write-behind data from the guest `writer`. Returns whether the node may need an update.
+    ///
+    /// # Errors
+    /// Fails if the node has far exceeded its write credit.
+    pub fn append(&self, handle: u64, writer: Option<u32>, data: &[u8]) -> Result<bool, TooMuch> {
+        let (mut result, mut is_taken) = (Ok(()), false);
+        let tells = self.with_flow(handle, |flow| {
+            is_taken = true;
+            let tells = flow.append(data).unwrap_or_else(|error| {
+                result = Err(error);
+                false
+            });
+            if !flow.is_clear() {
+                flow.writers.extend(writer);
+            }
+            tells
+        });
+        // Writes of a guest that home has killed may still arrive, so this must not end the session.
+        if let (false, Some(pid)) = (is_taken, writer) {
+            warn!(
+                pid,
+                handle,
+                bytes = data.len(),
+                "a write is lost: home has no buffer for it"
+            );
+        }
+        result.map(|()| tells)
+    }
+
+    /// Returns whether all write-behind data on a guest's streams has reached home's kernel.
+    pub fn are_clear(&self, pid: u32) -> bool {
+        if self.is_empty() {
+            return true;
+        }
+        let known = lock(&self.known);
+        let mut its = known
+            .entries
+            .values()
+            .filter(|entry| entry.holders.contains(&Holder::Guest(pid)));
+        its.all(|entry| entry.flow.as_ref().is_none_or(|flow| flow.is_clear()))
+    }
+
+    /// Returns the pids of the guests that hold a stream.
+    pub fn guests_of(&self, handle: u64) -> Vec<u32> {
+        let known = lock(&self.known);
+        let holders = known.entries.get(&handle).map(|entry| &entry.holders);
+        let guest = |holder: &Holder| match holder {
+            Holder::Guest(pid) => Some(*pid),
+            _ => None,
+        };
+        holders.into_iter().flatten().filter_map(guest).collect()
+    }
+
+    fn with_flow(&self, handle: u64, work: impl FnOnce(&mut Flow) -> bool) -> bool {
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        let flow = known
+            .entries
+            .get_mut(&handle)
+            .and_then(|entry| entry.flow.as_mut());
+        let tells = flow.is_some_and(|flow| work(flow));
+        if tells {
+            known.news.entry(handle).or_default();
+            self.unfinished.store(true, Ordering::Release);
+        }
+        tells
+    }
+
+    /// Appends pending stream updates for the node to `payload`.
+    fn tell(&self, payload: &mut Vec<u8>) {
+        if self.flows.load(Ordering::Acquire) == 0 {
+            return;
+        }
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        for (handle, after) in known.withdrawn.drain(..) {
+            streams::encode(payload, unknown(handle, after), &[]);
+            self.flows.fetch_sub(1, Ordering::AcqRel);
+        }
+        self.look(known);
+        let mut notes = Notes {
+            payload,
+            budget: self.budget,
+            scratch: &mut known.scratch,
+            fd_channel: self.fd_channel.as_deref(),
+        };
+        let mut left = HashMap::new();
+        for (handle, happened) in known.news.drain() {
+            let Some(entry) = known.entries.get_mut(&handle) else {
+                continue;
+            };
+            let Some(flow) = &mut entry.flow else {
+                continue;
+            };
+            if !flow.is_clear() && flow.flush() {
+                known.free.push_back(handle);
+                // The event loop forwards the deferred requests.
+                self.call_listener();
+            }
+            if entry.asked > 0 {
+                // A guest that polls the stream meanwhile must ask again.
+                if happened {
+                    streams::encode(notes.payload, unknown(handle, entry.after), &[]);
+                }
+                continue;
+            }
+            let holders = &entry.holders;
+            let has_news = || {
+                holders.iter().any(|holder| {
+                    let Holder::Guest(pid) = holder else { return false };
+                    let deputy = known.deputies.get(pid).and_then(Weak::upgrade);
+                    deputy.is_some_and(|deputy| deputy.has_news())
+                })
+            };
+            let is_limited = || {
+                let limits =
+                    |holder: &Holder| matches!(holder, Holder::Guest(pid) if output::is_limited(*pid));
+                holders.iter().any(limits)
+            };
+            let guests = Guests {
+                has_news: &has_news,
+                is_limited: &is_limited,
+            };
+            if !flow.tell(handle, entry.after, happened, &guests, &mut notes) {
+                left.insert(handle, false);
+            }
+        }
+        self.unfinished.store(!left.is_empty(), Ordering::Release);
+        if !left.is_empty() && self.telling.load(Ordering::Acquire) == 0 {
+            self.call_listener();
+        }
+        known.news = left;
+    }
+
+    /// Wakes the session's event loop to process streams.
+    fn call_listener(&self) {
+        let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+    }
+
+    /// Calls `tell` until no updates remain, `ROUNDS_MAX` is reached, or it returns `false` because it cannot
+    /// send now. Returns whether updates remain for the event loop to send.
+    pub fn tell_on<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
+        self.telling.fetch_add(1, Ordering::AcqRel);
+        let mut result = Ok(true);
+        for _ in 0..ROUNDS_MAX {
+            result = tell();
+            if !matches!(result, Ok(true)) || !self.is_unfinished() {
+                break;
+            }
+        }
+        self.telling.fetch_sub(1, Ordering::AcqRel);
+        if !result? {
+            // Events are edge-triggered, so remember to retry.
+            self.unfinished.store(true, Ordering::Release);
+        }
+        Ok(self.is_unfinished())
+    }
+
+    /// Collects pending stream events from epoll.
+    fn look(&self, known: &mut Known) {
+        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        loop {
+            let Ok((events, rest)) = epoll::wait(&self.epoll, &mut events[..], Some(&now)) else {
+                return;
+            };
+            for event in events.iter() {
+                let handle = event.data.u64();
+                if known.entries.contains_key(&handle) {
+                    known.news.insert(handle, true);
+                }
+            }
+            if !rest.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Streams {
+    fn drop(&mut self) {
+        let entries = std::mem::take(&mut lock(&self.known).entries);
+        entries
+            .into_values()
+            .filter_map(|entry| entry.flow)
+            .for_each(|flow| flow.close());
+    }
+}
+
+fn release(locals: &mut HashMap<SocketAddr, u32>, local: SocketAddr) {
+    if let Some(count) = locals.get_mut(&local) {
+        *count -= 1;
+        if *count == 0 {
+            locals.remove(&local);
+        }
+    }
+}
+
+/// Normalizes an IPv4-mapped IPv6 address to IPv4, so that equal endpoints compare equal.
+pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// The hook that supplies invalidations and stream updates before each frame on the link.
+#[derive(Debug)]
+pub(crate) struct Teller {
+    pub facts: Arc<Facts>,
+    pub files: Option<Arc<dyn Piggyback>>,
+    pub streams: Arc<Streams>,
+}
+
+impl Piggyback for Teller {
+    fn piggyback(&self, about: Option<u64>, news: &mut Going) {
+        // Stream data may refer to a change, so changes are collected after it and sent before it.
+        self.streams.tell(&mut news.streams);
+        self.facts.piggyback(&mut news.changes);
+        if let Some(files) = &self.files {
+            files.piggyback(about, news);
+        }
+    }
+}
+
+impl Session {
+    /// Requests a stream's descriptor from a deputy, to start read-ahead and write-behind.
+    pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+        let id = self
+            .pending
+            .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
+        self.tell(deputy, id, &ToDeputy::ReadAhead { handle }, None)
+    }
+
+    /// Starts read-ahead and write-behind on a descriptor that a deputy has sent.
+    pub(crate) fn begin_stream(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        course: Course,
+        file: Option<OwnedFd>,
+    ) -> Result<(), SessionError> {
+        let handle = self.pending.with(id, |what| match what {
+            Some(Outstanding::Stream(of, handle)) if Arc::ptr_eq(of, deputy) => Some(*handle),
+            _ => None,
+        });
+        let (Some(handle), Some(file)) = (handle, file) else {
+            warn!(
+                pid = deputy.pid,
+                id, "a deputy shared an object that was not requested"
+            );
+            return Ok(());
+        };
+        self.pending.remove(id);
+        let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
+        self.streams.begin(handle, file, course);
+        let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));
+        if let Some(Err(error)) = looked {
+            debug!(handle, "a pipe is not read ahead: {error}");
+        }
+        self.tell_streams()
+    }
+
+    /// Checks in the background whether any process other than this session's guests may read a pipe.
+    /// afield's own helper processes never do.
+    fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
+        let streams = Arc::clone(&self.streams);
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        let look = move || {
+            let guests = streams.guests_of(handle);
+            let sessions = agent.map(|agent| agent.sessions()).unwrap_or_default();
+            let is_deputy = |pid: u32| sessions.iter().any(|session| session.deputy(pid).is_some());
+            let is_own = |pid: u32| readers::is_afield(pid) && !is_deputy(pid);
+            match Others::of(&pipe, |pid| guests.contains(&pid), is_own) {
+                Some(others) => streams.know_others(handle, others),
+                None => debug!(handle, "a pipe is not read ahead, since others may read it"),
+            }
+        };
+        let thread = std::thread::Builder::new().name("readers".to_owned());
+        thread.spawn(look).map(drop)
+    }
+
+    /// Sends pending stream updates to the node.
+    pub(crate) fn tell_streams(&self) -> Result<(), SessionError> {
+        if self.streams.tell_on(|| self.writer.write_ahead())? {
+            self.streams.call_listener();
+        }
+        Ok(())
+    }
+}

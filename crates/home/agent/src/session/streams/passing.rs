@@ -1,0 +1,376 @@
+//! Orders requests on streams relative to buffered write-behind data.
+//!
+//! Guests may have written more to a connection than home's kernel accepts. Later writes and closes are
+//! deferred until that backlog has drained. All other requests proceed, since the guest may need to read
+//! before its peer does.
+
+use std::sync::{Arc, Weak};
+
+use afield_abi::syscalls::{self, Arg, nr};
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::message::{self, Passed};
+use afield_link::streams::{order_of, order_of_call};
+use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, HandleReply, Usage, reply_flags};
+use afield_streams::backlog::{Passing, Request, Waiting};
+use rustix::net::Shutdown;
+use zerocopy::IntoBytes;
+
+use super::{Entry, Holder, Known, MOVES_MIN, Ordering, Streams};
+use crate::session::{Session, SessionError};
+
+/// The state of a stream request when its guest cancelled it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cancelled {
+    /// The request was still deferred and has been removed.
+    Kept(Kind),
+    /// The request is being forwarded to the deputy right now.
+    Passing,
+}
+
+/// A guest's exit status and resource usage.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Exit {
+    pub pid: u32,
+    pub status: i32,
+    pub usage: Usage,
+}
+
+impl Known {
+    /// Returns whether output from a guest or its exited children is still buffered in the agent.
+    fn owes_output(&self, pid: u32) -> bool {
+        let mut flows = self.entries.values().filter_map(|entry| entry.flow.as_ref());
+        flows.any(|flow| flow.output.is_some() && !flow.is_clear() && flow.writers.contains(&pid))
+    }
+}
+
+impl Streams {
+    /// Orders a system call against its stream's backlog before it is forwarded to a deputy.
+    pub fn pass_call(&self, header: &CallHeader, id: u64, payload: &[u8]) -> Passing {
+        if self.is_empty() {
+            return Passing::On;
+        }
+        let number = header.number.get();
+        let arguments = header.arguments.map(|argument| argument.get());
+        let Some(row) = syscalls::row(number) else {
+            return Passing::On;
+        };
+        let shape = row.shape(&arguments);
+        let object = shape
+            .iter()
+            .zip(arguments)
+            .find(|(argument, _)| **argument == Arg::Fd);
+        let Some((_, handle)) = object else {
+            return Passing::On;
+        };
+        let request = Request {
+            kind: Kind::Call,
+            id,
+            payload,
+            order: order_of_call(number, &arguments),
+            reads: false,
+            is_trial: false,
+            ends: match arguments[1] as i32 {
+                libc::SHUT_WR => Shutdown::Write,
+                _ => Shutdown::Both,
+            },
+        };
+        self.pass(handle, &request, |entry| {
+            if let Some(flow) = &mut entry.flow {
+                match number {
+                    nr::SETSOCKOPT => flow.doubtful = true,
+                    nr::SHUTDOWN => flow.writes = false,
+                    nr::CONNECT => flow.give_up(),
+                    _ => {}
+                }
+            }
+        })
+    }
+
+    /// Orders a handle operation that expects a reply against its stream's backlog before it is forwarded.
+    pub fn pass_operation(&self, op: HandleOp, header: &HandleHeader, id: u64, payload: &[u8]) -> Passing {
+        if self.is_empty() {
+            return Passing::On;
+        }
+        let moves = matches!(
+            op,
+            HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
+        );
+        let waits = header.flags.get() & libc::O_NONBLOCK as u32 == 0
+            && (op != HandleOp::Send || header.argument.get() & libc::MSG_DONTWAIT as u64 == 0);
+        let request = Request {
+            kind: Kind::Handle,
+            id,
+            payload,
+            order: order_of(op),
+            reads: matches!(op, HandleOp::Read | HandleOp::Poll),
+            is_trial: moves && !waits,
+            ends: Shutdown::Write,
+        };
+        let mut failed = None;
+        let passing = self.pass(header.handle.get(), &request, |entry| {
+            if op == HandleOp::Receive && header.argument.get() & libc::MSG_OOB as u64 != 0 {
+                // The kernel's count of readable bytes stops at the urgent mark, which is undetectable once
+                // the urgent byte has been read.
+                entry.give_up();
+            }
+            if moves {
+                entry.moves = entry.moves.saturating_add(1);
+                failed = entry.flow.as_mut().and_then(|flow| flow.take_failure());
+            }
+        });
+        failed.map_or(passing, Passing::Failed)
+    }
+
+    fn pass(&self, handle: u64, request: &Request<'_>, note: impl FnOnce(&mut Entry)) -> Passing {
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        let Some(entry) = known.entries.get_mut(&handle) else {
+            return Passing::On;
+        };
+        if let Some(flow) = entry.flow.as_mut().filter(|flow| flow.keeps(request.id)) {
+            if !flow.is_clear() && flow.flush() {
+                known.free.push_back(handle);
+                self.call_listener();
+            }
+            if let Some(passing) = flow.hold_up(request) {
+                return passing;
+            }
+        }
+        note(entry);
+        entry.asked += 1;
+        entry.after = request.id;
+        known.asked.insert(request.id, handle);
+        if let Some(flow) = &mut entry.flow {
+            flow.asked();
+            return Passing::On;
+        }
+        let begins = entry.own
+            && !entry.wanted
+            && entry.moves >= MOVES_MIN
+            && self.flows.load(Ordering::Acquire) < self.most_flows;
+        if begins {
+            entry.wanted = true;
+            return Passing::Begin;
+        }
+        Passing::On
+    }
+
+    /// Handles the close of a deputy's last descriptor for a stream. Returns `true` if the close is deferred.
+    pub fn pass_close(&self, handle: u64, pid: u32, payload: &[u8]) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        let mut known = lock(&self.known);
+        if let Some(entry) = known.entries.get_mut(&handle)
+            && let Some(flow) = entry.flow.as_mut().filter(|flow| flow.keeps(0))
+        {
+            let is_last = entry.holders.len() <= 1;
+            if !is_last || !flow.is_orphaned() {
+                // Closes are too few to matter for the limit.
+                return flow.keep((Kind::Handle, 0, payload)) == Passing::Kept;
+            }
+            known.free.push_back(handle);
+            self.call_listener();
+        }
+        if let Some(entry) = known.entries.get_mut(&handle) {
+            entry.holders.remove(&Holder::Guest(pid));
+        }
+        self.clear(&mut known, handle);
+        false
+    }
+
+    /// Defers a message that passes a connection's descriptor until that connection's backlog has drained.
+    /// Returns `None` if the message may proceed.
+    pub fn pass_gift(
+        &self,
+        id: u64,
+        payload: &[u8],
+        data: &[u8],
+    ) -> Result<Option<Passing>, wire::WireError> {
+        if self.is_empty() {
+            return Ok(None);
+        }
+        let gifts = message::decode_outgoing(data)?.1;
+        let mut known = lock(&self.known);
+        for gift in gifts {
+            let Passed::Handle(handle) = gift else { continue };
+            let entry = known.entries.get_mut(&handle);
+            if let Some(flow) = entry.and_then(|entry| entry.flow.as_mut())
+                && flow.keeps(id)
+            {
+                return Ok(Some(flow.keep((Kind::Handle, id, payload))));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Cancels a request if it is deferred or just being forwarded.
+    pub fn cancel(&self, id: u64) -> Option<Cancelled> {
+        if self.is_empty() {
+            return None;
+        }
+        let mut known = lock(&self.known);
+        if let Some((passing, is_cancelled)) = &mut known.passing
+            && *passing == id
+        {
+            *is_cancelled = true;
+            return Some(Cancelled::Passing);
+        }
+        let flows = known.entries.values_mut().filter_map(|entry| entry.flow.as_mut());
+        let mut busy = flows.filter(|flow| !flow.waiting.is_empty());
+        let kept = busy.find_map(|flow| flow.dismiss(|waiting| waiting.id == id).pop())?;
+        Some(Cancelled::Kept(kept.kind))
+    }
+
+    /// Records that a request is about to be answered, so that its stream's update precedes the reply.
+    pub fn answered(&self, id: u64) {
+        if self.is_empty() {
+            return;
+        }
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        let Some(handle) = known.asked.remove(&id) else {
+            return;
+        };
+        let Some(entry) = known.entries.get_mut(&handle) else {
+            return;
+        };
+        entry.asked = entry.asked.saturating_sub(1);
+        if entry.asked == 0 && entry.flow.is_some() {
+            known.news.entry(handle).or_default();
+        }
+    }
+
+    /// Defers a job's exit until its guests' output has been written. Returns `false` if the exit may
+    /// proceed. If the parent is a guest, the parent's exit is deferred instead.
+    pub fn keep_exit(&self, exit: Exit) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        let mut known = lock(&self.known);
+        let known = &mut *known;
+        for (&handle, entry) in &mut known.entries {
+            if let Some(flow) = &mut entry.flow
+                && flow.output.is_some()
+                && !flow.is_clear()
+                && flow.writers.contains(&exit.pid)
+            {
+                // Avoid a deadlock: an awaited deputy may itself be waiting for a child's exit.
+                flow.awaited.clear();
+                if flow.flush() {
+                    known.free.push_back(handle);
+                    self.call_listener();
+                }
+            }
+        }
+        if !known.owes_output(exit.pid) {
+            return false;
+        }
+        let is_guest = |pid: &u32| {
+            known
+                .deputies
+                .get(pid)
+                .is_some_and(|deputy| deputy.strong_count() > 0)
+        };
+        let deputy = known.deputies.get(&exit.pid).and_then(Weak::upgrade);
+        if let Some(parent) = deputy.and_then(|deputy| deputy.parent).filter(is_guest) {
+            let flows = known.entries.values_mut().filter_map(|entry| entry.flow.as_mut());
+            for flow in flows.filter(|flow| flow.writers.contains(&exit.pid)) {
+                flow.writers.insert(parent);
+            }
+            return false;
+        }
+        // These signals terminate a job even if its output is not being read.
+        let ends = [libc::SIGKILL, libc::SIGTERM, libc::SIGHUP];
+        if libc::WIFSIGNALED(exit.status) && ends.contains(&libc::WTERMSIG(exit.status)) {
+            return false;
+        }
+        known.exits.push(exit);
+        true
+    }
+
+    /// Removes and returns the deferred exits whose output has been written.
+    pub(super) fn free_exits(&self) -> Vec<Exit> {
+        let mut known = lock(&self.known);
+        let exits = std::mem::take(&mut known.exits);
+        let (waiting, free) = exits.into_iter().partition(|exit| known.owes_output(exit.pid));
+        known.exits = waiting;
+        free
+    }
+
+    /// Returns the next deferred frame that may proceed. The previous one must have been forwarded.
+    pub(super) fn next_free(&self) -> Option<Waiting> {
+        let mut known = lock(&self.known);
+        let next = self.free(&mut known);
+        known.passing = next.as_ref().map(|next| (next.id, false));
+        next
+    }
+
+    fn free(&self, known: &mut Known) -> Option<Waiting> {
+        loop {
+            let handle = *known.free.front()?;
+            let flow = known
+                .entries
+                .get_mut(&handle)
+                .and_then(|entry| entry.flow.as_mut());
+            if let Some(flow) = flow.filter(|flow| flow.is_clear()) {
+                let next = flow.free();
+                if next.is_some() {
+                    return next;
+                }
+            }
+            known.free.pop_front();
+            self.clear(known, handle);
+        }
+    }
+
+    /// Returns whether the guest cancelled a deferred request while it was being forwarded.
+    fn was_cancelled(&self, id: u64) -> bool {
+        lock(&self.known).passing == Some((id, true))
+    }
+}
+
+impl Session {
+    /// Handles stream events: sends updates, and releases deferred requests and exits.
+    pub(crate) fn hear_streams(self: &Arc<Self>) -> Result<(), SessionError> {
+        self.streams.tell_on(|| self.writer.write_ahead())?;
+        while let Some(waiting) = self.streams.next_free() {
+            let id = waiting.id;
+            self.pass_on(waiting.kind, id, waiting.payload)?;
+            if self.streams.was_cancelled(id) {
+                self.cancel(id)?;
+            }
+        }
+        for exit in self.streams.free_exits() {
+            self.exit(exit)?;
+        }
+        Ok(())
+    }
+
+    /// Completes a guest's `shutdown` of a connection that still has a backlog, failing the deferred writes.
+    pub(crate) fn end_stream(&self, id: u64, writers: Vec<Waiting>) -> Result<(), SessionError> {
+        for writer in writers {
+            self.break_pipe(writer.id, &writer.payload)?;
+        }
+        self.fail_call(id, 0)
+    }
+
+    /// Fails a write to a shut-down connection with `EPIPE`.
+    pub(crate) fn break_pipe(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
+        let (header, _) = wire::split::<HandleHeader>(payload, "operation")?;
+        let is_quiet = header.op.get() == HandleOp::Send as u32
+            && header.argument.get() & libc::MSG_NOSIGNAL as u64 != 0;
+        let signal = reply_flags::PIPE_SIGNAL | reply_flags::SOCKET;
+        let head = HandleReply {
+            result: (-i64::from(libc::EPIPE)).into(),
+            ready: 0.into(),
+            notes: if is_quiet { 0 } else { signal }.into(),
+            look: 0.into(),
+        };
+        self.streams.answered(id);
+        Ok(self
+            .writer
+            .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
+    }
+}

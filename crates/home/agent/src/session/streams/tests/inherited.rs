@@ -1,0 +1,213 @@
+//! Tests of pipes and files that a job inherits from home.
+
+use std::io::{PipeReader, PipeWriter, pipe};
+
+use afield_link::streams::OUTPUT;
+use afield_link::wire::Usage;
+use afield_proto::channel::Incoming;
+
+use super::*;
+use crate::stats::explain::Job;
+
+/// Registers an inherited file, whose state is pushed to the node from its first use.
+fn begin(streams: &Streams, file: OwnedFd) {
+    streams.inherited(PID, HANDLE);
+    assert_eq!(ask(streams, HandleOp::Write, 1), Passing::Begin);
+    streams.answered(1);
+    let course = course_of(file.as_fd());
+    streams.begin(HANDLE, file, course);
+}
+
+fn output(streams: &Streams) -> (PipeReader, PipeWriter) {
+    let (reader, writer) = pipe().unwrap();
+    begin(streams, writer.try_clone().unwrap().into());
+    (reader, writer)
+}
+
+fn exit() -> Exit {
+    Exit {
+        pid: PID,
+        status: 0,
+        usage: Usage::default(),
+    }
+}
+
+#[test]
+fn what_is_printed_arrives_and_counts() {
+    let streams = Streams::new(None).unwrap();
+    let (mut reader, writer) = output(&streams);
+    let payload = told(&streams);
+    let first = only(&payload).head;
+    assert_eq!((first.flags.get(), first.ready.get()), (WHOLE | OUTPUT, OUT));
+    let room = first.limit.get() as usize;
+    assert!(streams.append(HANDLE, Some(PID), &vec![b'x'; room]).unwrap());
+    assert!(is_clear(&streams));
+    // The pipe has not been read, so there is no new credit and further writes go through the deputy.
+    assert_eq!(told(&streams), []);
+    assert!(!streams.keep_exit(exit()));
+    reader.read_exact(&mut vec![0; room]).unwrap();
+    streams.append(HANDLE, Some(PID), b"more").unwrap();
+    assert_eq!(only(&told(&streams)).head.flags.get(), WHOLE | OUTPUT);
+    drop(reader);
+    await_hang_up(&writer);
+    assert_eq!(only(&told(&streams)).head.flags.get() & UNKNOWN, UNKNOWN);
+}
+
+#[test]
+fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waiting() {
+    const LINE: usize = 100;
+    let streams = Streams::new(None).unwrap();
+    let (mut reader, mut writer) = output(&streams);
+    told(&streams);
+    let mut lines = 0;
+    while is_clear(&streams) {
+        streams.append(HANDLE, Some(PID), &[b'a'; LINE]).unwrap();
+        lines += 1;
+    }
+    for _ in 0..50 {
+        streams.append(HANDLE, Some(PID), &[b'a'; LINE]).unwrap();
+        lines += 1;
+    }
+    let others = [
+        Exit {
+            pid: PID + 1,
+            ..exit()
+        },
+        Exit {
+            status: libc::SIGKILL,
+            ..exit()
+        },
+    ];
+    assert!(others.iter().all(|other| !streams.keep_exit(*other)));
+    assert!(streams.keep_exit(exit()));
+    // Another writer's lines may interleave, but must not split any line.
+    let other = std::thread::spawn(move || {
+        for _ in 0..50 {
+            writer.write_all(&[b'b'; LINE]).unwrap();
+        }
+    });
+    let mut line = [0; LINE];
+    for _ in 0..lines + 50 {
+        reader.read_exact(&mut line).unwrap();
+        assert_eq!(line, [line[0]; LINE]);
+        told(&streams);
+    }
+    other.join().unwrap();
+    assert!(is_clear(&streams));
+    assert_eq!(streams.free_exits().len(), 1);
+}
+
+/// Output is also released if the deputy exits without confirming. Otherwise the pipe would stay open and its
+/// reader would never see EOF.
+#[test]
+fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
+    let streams = Streams::new(None).unwrap();
+    let (mut reader, writer) = output(&streams);
+    drop(writer);
+    told(&streams);
+    let (channel, _deputy) = std::os::unix::net::UnixStream::pair().unwrap();
+    let deputy = DeputyEntry::new(
+        PID,
+        Job::new(PID, None),
+        None,
+        channel.into(),
+        Incoming::default(),
+    );
+    assert!(!streams.awaits(HANDLE, &deputy));
+    for text in ["first ", "second ", "last"] {
+        deputy.tell(0, &ToDeputy::Reap { pid: 1 }, None).unwrap();
+        assert!(streams.awaits(HANDLE, &deputy) && !streams.awaits(HANDLE, &deputy));
+        streams.append(HANDLE, Some(PID), text.as_bytes()).unwrap();
+        told(&streams);
+        assert!(!is_clear(&streams));
+        if text == "first " {
+            // `fstat` depends on the pending write, but a read does not.
+            assert_eq!(ask(&streams, HandleOp::Stat, 70), Passing::Kept);
+            assert_eq!(ask(&streams, HandleOp::Read, 71), Passing::On);
+            streams.answered(71);
+        }
+        match text {
+            "first " => streams.is_done(&deputy),
+            // The deputy may itself be waiting for this exit.
+            "second " => assert!(!streams.keep_exit(exit())),
+            _ => streams.left(PID),
+        }
+        told(&streams);
+        let free = streams.next_free().map(|waiting| waiting.id);
+        assert_eq!(free, (text == "first ").then_some(70));
+    }
+    assert!(streams.next_free().is_none() && lock(&streams.known).entries.is_empty());
+    let mut all = String::new();
+    reader.read_to_string(&mut all).unwrap();
+    assert_eq!(all, "first second last");
+}
+
+#[test]
+fn who_stays_still_prints_without_waiting_when_another_has_left() {
+    let streams = Streams::new(None).unwrap();
+    streams.inherited(PID, HANDLE);
+    streams.forked_at_once(PID, PID + 1);
+    assert_eq!(streams.leaves(PID + 1), [HANDLE]);
+    assert_eq!(ask(&streams, HandleOp::Write, 1), Passing::Begin);
+}
+
+#[test]
+fn a_file_is_written_where_all_who_have_it_are() {
+    let streams = Streams::new(None).unwrap();
+    let flags = rustix::fs::OFlags::TMPFILE | rustix::fs::OFlags::RDWR | rustix::fs::OFlags::CLOEXEC;
+    let file = rustix::fs::open(std::env::temp_dir(), flags, 0o600.into()).unwrap();
+    let file = std::fs::File::from(file);
+    begin(&streams, file.try_clone().unwrap().into());
+    let payload = told(&streams);
+    if payload.is_empty() {
+        // libtest would capture `eprintln`.
+        let line = b"SKIP a_file_is_written_where_all_who_have_it_are: the disk is nearly full\n";
+        let _ = std::io::stderr().write_all(line);
+        return;
+    }
+    (&file).write_all(b"before ").unwrap();
+    streams.append(HANDLE, Some(PID), b"between").unwrap();
+    (&file).write_all(b" after").unwrap();
+    let mut text = [0; 20];
+    std::os::unix::fs::FileExt::read_exact_at(&file, &mut text, 0).unwrap();
+    assert_eq!(&text, b"before between after");
+}
+
+#[test]
+fn a_pipe_is_read_ahead_up_to_its_end() {
+    let streams = Streams::new(None).unwrap();
+    let (reader, mut writer) = pipe().unwrap();
+    writer.write_all(b"first ").unwrap();
+    begin(&streams, reader.try_clone().unwrap().into());
+    // No read-ahead while other processes may read the pipe.
+    assert_eq!(told(&streams), []);
+    streams.know_others(HANDLE, Others::default());
+    let payload = told(&streams);
+    let news = only(&payload);
+    assert_eq!((news.data, news.head.ready.get()), (&b"first "[..], IN));
+    writer.write_all(b"second").unwrap();
+    drop(writer);
+    await_hang_up(&reader);
+    let payload = told(&streams);
+    let news = only(&payload);
+    let end = libc::POLLHUP as u32;
+    assert_eq!((news.data, news.head.ready.get()), (&b"second"[..], IN | end));
+    // Data that the guest has not read remains for the next reader.
+    streams.consume(HANDLE, 6);
+    let mut rest = String::new();
+    (&reader).read_to_string(&mut rest).unwrap();
+    assert_eq!(rest, "second");
+}
+
+#[test]
+fn a_guest_that_moves_back_finds_no_room_left_from_before() {
+    let streams = Streams::new(None).unwrap();
+    let _ends = output(&streams);
+    assert_eq!(only(&told(&streams)).head.flags.get(), WHOLE | OUTPUT);
+    streams.left(PID);
+    streams.inherited(PID, HANDLE);
+    let head = only(&told(&streams)).head;
+    assert_eq!((head.flags.get(), head.after.get()), (UNKNOWN, 1));
+    assert_eq!(told(&streams), []);
+    assert_eq!(streams.flows.load(Ordering::Acquire), 0);
+}

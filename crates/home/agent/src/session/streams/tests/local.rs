@@ -1,0 +1,73 @@
+//! Tests of read-ahead on UNIX sockets.
+
+use std::io::{IoSlice, Write};
+use std::mem::MaybeUninit;
+use std::os::unix::net::UnixStream;
+
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+
+use super::*;
+
+/// Returns a guest's socket with read-ahead active, and its peer.
+fn told_of(streams: &Streams) -> (UnixStream, UnixStream) {
+    let (guest, peer) = UnixStream::pair().unwrap();
+    streams.connected(PID, HANDLE, None, true);
+    for id in 1..=MOVES_MIN.into() {
+        let passing = ask(streams, HandleOp::Read, id);
+        assert_eq!(passing == Passing::Begin, id == u64::from(MOVES_MIN));
+        streams.answered(id);
+    }
+    let copy = OwnedFd::from(guest.try_clone().unwrap());
+    let course = course_of(copy.as_fd());
+    streams.begin(HANDLE, copy, course);
+    (guest, peer)
+}
+
+#[test]
+fn they_are_read_ahead_and_not_written_behind() {
+    let streams = Streams::new(None).unwrap();
+    let (guest, mut peer) = told_of(&streams);
+    let payload = told(&streams);
+    let first = only(&payload).head;
+    assert_eq!(
+        (first.flags.get(), first.ready.get(), first.limit.get()),
+        (WHOLE, OUT, 0)
+    );
+    for round in 0..3 {
+        peer.write_all(b"hello").unwrap();
+        let payload = told(&streams);
+        let news = only(&payload);
+        assert_eq!(
+            (news.data, news.head.flags.get()),
+            (&b"hello"[..], EVENT),
+            "{round}"
+        );
+        streams.consume(HANDLE, 5);
+        assert_eq!(told(&streams), []);
+    }
+    peer.write_all(&[7; 100_000]).unwrap();
+    let mut come = 0;
+    while come < 100_000 {
+        let payload = told(&streams);
+        come += only(&payload).data.len();
+    }
+    streams.consume(HANDLE, 100_000);
+    drop(peer);
+    await_hang_up(&guest);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+}
+
+#[test]
+fn who_sends_more_than_bytes_is_asked() {
+    let streams = Streams::new(None).unwrap();
+    let (guest, peer) = told_of(&streams);
+    told(&streams);
+    let files = [guest.as_fd()];
+    let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut gift = SendAncillaryBuffer::new(&mut room);
+    assert!(gift.push(SendAncillaryMessage::ScmRights(&files)));
+    rustix::net::sendmsg(&peer, &[IoSlice::new(b"x")], &mut gift, SendFlags::empty()).unwrap();
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    // The data has not been consumed.
+    assert_eq!(afield_home_sys::stream::waiting(guest.as_fd()), Ok(1));
+}

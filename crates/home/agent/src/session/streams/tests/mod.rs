@@ -1,0 +1,569 @@
+//! Tests of the stream updates sent to the node. The test acts as the connection's peer.
+
+mod full;
+mod inherited;
+mod local;
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+
+use afield_home_sys::stream::ready_for;
+use afield_link::fd_channel::Given;
+use afield_link::streams::{
+    EAGER_BYTES, EVENT, HERE, MORE, News, UNKNOWN, WHOLE, WINDOW_BYTES, cost, decode,
+};
+use afield_link::wire::{HandleHeader, HandleOp};
+use afield_streams::backlog::Passing;
+use rustix::event::{PollFd, PollFlags, poll};
+use zerocopy::IntoBytes;
+
+use super::*;
+
+const HANDLE: u64 = 7;
+const PID: u32 = 42;
+const IN: u32 = libc::POLLIN as u32;
+const OUT: u32 = libc::POLLOUT as u32;
+
+/// Returns a TCP connection's guest end, as the deputy would hold it, and its peer end.
+fn pair() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (guest, _) = listener.accept().unwrap();
+    for socket in [&guest, &peer] {
+        socket.set_nodelay(true).unwrap();
+    }
+    (guest, peer)
+}
+
+/// Waits until the other end is fully closed. Other tests' children briefly hold all of this process's
+/// descriptors.
+fn await_hang_up(end: impl AsFd) {
+    let over = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
+    while !ready_for(end.as_fd(), PollFlags::RDHUP).intersects(over) {
+        std::thread::yield_now();
+    }
+}
+
+fn operation(op: HandleOp, flags: i32) -> HandleHeader {
+    HandleHeader {
+        op: (op as u32).into(),
+        handle: HANDLE.into(),
+        flags: (flags as u32).into(),
+        ..HandleHeader::default()
+    }
+}
+
+fn ask(streams: &Streams, op: HandleOp, id: u64) -> Passing {
+    let header = operation(op, 0);
+    streams.pass_operation(op, &header, id, header.as_bytes())
+}
+
+fn is_clear(streams: &Streams) -> bool {
+    let known = lock(&streams.known);
+    let flow = known.entries[&HANDLE].flow.as_ref();
+    flow.is_some_and(|flow| flow.is_clear())
+}
+
+/// Writes until a backlog remains while the peer is not reading. Returns the number of bytes written.
+fn fill(streams: &Streams, guest: &TcpStream) -> usize {
+    let mut written = 0;
+    loop {
+        while is_clear(streams) {
+            streams.append(HANDLE, Some(PID), &[3; 60_000]).unwrap();
+            written += 60_000;
+        }
+        let mut polls = [PollFd::new(guest, PollFlags::OUT)];
+        let soon = Timespec {
+            tv_sec: 0,
+            tv_nsec: 100_000_000,
+        };
+        if poll(&mut polls, Some(&soon)) == Ok(0) {
+            return written;
+        }
+        told(streams);
+    }
+}
+
+fn begin(streams: &Streams, guest: &TcpStream) {
+    streams.connected(PID, HANDLE, guest.local_addr().ok(), true);
+    for id in 1..MOVES_MIN.into() {
+        assert_eq!(ask(streams, HandleOp::Read, id), Passing::On);
+        streams.answered(id);
+    }
+    let last = MOVES_MIN.into();
+    assert_eq!(ask(streams, HandleOp::Write, last), Passing::Begin);
+    streams.answered(last);
+    let copy = OwnedFd::from(guest.try_clone().unwrap());
+    let course = course_of(copy.as_fd());
+    streams.begin(HANDLE, copy, course);
+}
+
+fn told(streams: &Streams) -> Vec<u8> {
+    let mut payload = Vec::new();
+    streams.tell(&mut payload);
+    payload
+}
+
+fn only(payload: &[u8]) -> News<'_> {
+    let news = decode(payload).unwrap();
+    assert_eq!(news.len(), 1, "{news:?}");
+    news[0]
+}
+
+#[test]
+fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    let payload = told(&streams);
+    let first = only(&payload).head;
+    assert_eq!((first.flags.get(), first.after.get()), (WHOLE, MOVES_MIN.into()));
+    assert_eq!(first.ready.get(), OUT);
+    assert!(first.limit.get() > cost(1000));
+    assert_eq!(told(&streams), []);
+    peer.write_all(b"hello").unwrap();
+    let payload = told(&streams);
+    let news = only(&payload);
+    assert_eq!((news.data, news.head.flags.get()), (&b"hello"[..], EVENT));
+    assert_eq!(news.head.ready.get(), IN | OUT);
+    peer.write_all(b" there").unwrap();
+    assert_eq!(only(&told(&streams)).data, b" there");
+    assert_eq!(guest.peek(&mut [0; 100]).unwrap(), 11);
+    assert!(!streams.consume(HANDLE, 6));
+    let mut rest = [0; 100];
+    assert_eq!(guest.peek(&mut rest).unwrap(), 5);
+    assert_eq!(&rest[..5], b"there");
+    // A request invalidates the node's state, so a full update follows.
+    assert_eq!(ask(&streams, HandleOp::Ioctl, 99), Passing::On);
+    assert_eq!(told(&streams), []);
+    streams.answered(99);
+    let payload = told(&streams);
+    let news = only(&payload);
+    assert_eq!((news.data, news.head.flags.get()), (&b"there"[..], WHOLE));
+    assert_eq!(news.head.after.get(), 99);
+    // The node claims to have read more than exists.
+    assert!(streams.consume(HANDLE, 1 << 40));
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+}
+
+#[test]
+fn much_is_told_in_parts() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    told(&streams);
+    let bytes: Vec<u8> = (0..2 * WINDOW_BYTES).map(|i| (i * 7 + (i >> 9)) as u8).collect();
+    let given = bytes.clone();
+    let writer = std::thread::spawn(move || peer.write_all(&given).map(|()| peer));
+    let mut come: Vec<u8> = Vec::new();
+    while come.len() < bytes.len() {
+        let payload = told(&streams);
+        let mut count = 0;
+        for news in decode(&payload).unwrap() {
+            assert!(news.head.flags.get() & UNKNOWN == 0);
+            if news.head.flags.get() & MORE == 0 {
+                assert!(payload.len() <= AHEAD_BYTES + size_of::<streams::Head>());
+            }
+            come.extend(news.data);
+            count += news.data.len();
+        }
+        if count > 0 {
+            streams.consume(HANDLE, count as u64);
+        }
+    }
+    assert_eq!(come, bytes);
+    drop(writer.join().unwrap().unwrap());
+    await_hang_up(&guest);
+    let payload = told(&streams);
+    assert_eq!(
+        only(&payload).head.ready.get() & libc::POLLRDHUP as u32,
+        libc::POLLRDHUP as u32
+    );
+}
+
+#[test]
+fn room_is_withdrawn_only_from_a_connection_that_has_moved_away() {
+    for moves in [false, true] {
+        let (guest, _peer) = pair();
+        let streams = Streams::new(None).unwrap();
+        begin(&streams, &guest);
+        assert_ne!(only(&told(&streams)).head.limit.get(), 0);
+        if moves {
+            streams.leaves(PID);
+        }
+        streams.left(PID);
+        match moves {
+            true => assert_eq!(only(&told(&streams)).head.flags.get(), streams::UNKNOWN),
+            false => assert_eq!(told(&streams), []),
+        }
+        assert_eq!(streams.flows.load(Ordering::Acquire), 0);
+    }
+}
+
+#[test]
+fn what_is_written_arrives_and_counts() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    let before = only(&told(&streams)).head.limit.get();
+    streams.append(HANDLE, Some(PID), b"answer").unwrap();
+    let mut bytes = [0; 6];
+    peer.read_exact(&mut bytes).unwrap();
+    assert_eq!(&bytes, b"answer");
+    assert_eq!(ask(&streams, HandleOp::Poll, 50), Passing::On);
+    streams.answered(50);
+    // The same credit is granted on top of what was written.
+    assert_eq!(only(&told(&streams)).head.limit.get(), before + cost(6));
+}
+
+#[test]
+fn what_finds_no_room_goes_before_all_that_follows() {
+    let (guest, mut peer) = pair();
+    rustix::net::sockopt::set_socket_send_buffer_size(&guest, 4096).unwrap();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    told(&streams);
+    let written = fill(&streams, &guest);
+    for id in [60, 61] {
+        assert_eq!(ask(&streams, HandleOp::Write, id), Passing::Kept);
+    }
+    assert!(streams.pass_close(HANDLE, PID, b"close"));
+    assert!(streams.next_free().is_none());
+    let mut come = vec![0; written];
+    let reader = std::thread::spawn(move || peer.read_exact(&mut come).map(|()| (come, peer)));
+    let mut passed = Vec::new();
+    while passed.len() < 4 {
+        told(&streams);
+        let Some(waiting) = streams.next_free() else {
+            continue;
+        };
+        passed.push(waiting.id);
+        if waiting.payload == b"close" {
+            assert!(!streams.pass_close(HANDLE, PID, &waiting.payload));
+            break;
+        }
+        assert_eq!(ask(&streams, HandleOp::Write, waiting.id), Passing::On);
+        if passed.len() == 1 {
+            // New requests queue behind the deferred ones.
+            assert_eq!(ask(&streams, HandleOp::Write, 62), Passing::Kept);
+        }
+    }
+    assert_eq!(passed, [60, 61, 0]);
+    let (come, _peer) = reader.join().unwrap().unwrap();
+    assert!(come.iter().all(|&byte| byte == 3));
+}
+
+#[test]
+fn why_a_connection_has_broken_is_for_the_next_call_to_say() {
+    let (guest, peer) = pair();
+    rustix::net::sockopt::set_socket_send_buffer_size(&guest, 4096).unwrap();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    told(&streams);
+    fill(&streams, &guest);
+    assert_eq!(ask(&streams, HandleOp::Write, 60), Passing::Kept);
+    // Reset the connection with data in flight.
+    rustix::net::sockopt::set_socket_linger(&peer, Some(std::time::Duration::ZERO)).unwrap();
+    drop(peer);
+    while !is_clear(&streams) {
+        told(&streams);
+    }
+    assert_eq!(streams.next_free().map(|waiting| waiting.id), Some(60));
+    let errno = match ask(&streams, HandleOp::Write, 60) {
+        Passing::Failed(errno) => Some(errno),
+        _ => guest.take_error().unwrap().and_then(|error| error.raw_os_error()),
+    };
+    assert_eq!(errno, Some(libc::ECONNRESET));
+}
+
+#[test]
+fn what_guests_have_both_ends_of_is_not_written_behind() {
+    let (guest, peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    assert!(only(&told(&streams)).head.limit.get() > 0);
+    // Another guest acquires the other end, under a different handle.
+    streams.connected(PID + 1, HANDLE + 1, peer.local_addr().ok(), false);
+    assert_eq!(only(&told(&streams)).head.limit.get(), 0);
+    drop(peer);
+}
+
+#[test]
+fn a_connection_ends_with_the_last_who_has_it() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    drop(guest);
+    peer.set_read_timeout(Some(std::time::Duration::from_millis(20)))
+        .unwrap();
+    let is_open = |peer: &mut TcpStream| peer.read(&mut [0]).is_err();
+    streams.forking(PID, 5);
+    streams.left(PID);
+    assert!(is_open(&mut peer));
+    streams.forked(5, Some(PID + 1));
+    streams.hold(HANDLE, Holder::Agent);
+    assert!(!streams.pass_close(HANDLE, PID + 1, b""));
+    assert!(is_open(&mut peer) && !streams.is_empty());
+    streams.let_go(HANDLE, Holder::Agent);
+    // Another test's child also holds the socket until it calls `execve`.
+    peer.set_read_timeout(Some(std::time::Duration::from_secs(20)))
+        .unwrap();
+    assert!(!is_open(&mut peer) && streams.is_empty());
+    assert_eq!(told(&streams), []);
+}
+
+#[test]
+fn a_connection_that_lingers_holds_up_nobody() {
+    let (guest, peer) = pair();
+    let time = std::time::Duration::from_secs(100);
+    rustix::net::sockopt::set_socket_linger(&guest, Some(time)).unwrap();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    // Write more than the peer, which is not reading, can buffer.
+    guest.set_nonblocking(true).unwrap();
+    while (&guest).write(&[0; 65536]).is_ok() {}
+    drop(guest);
+    let start = std::time::Instant::now();
+    streams.left(PID);
+    assert!(start.elapsed() < time / 2);
+    assert!(streams.is_empty());
+    drop(peer);
+}
+
+#[test]
+fn what_was_seen_before_the_kernel_said_so_is_told_once() {
+    let (guest, mut peer) = pair();
+    let mut flow = Flow::new(
+        guest.try_clone().unwrap().into(),
+        guest.peer_addr().ok(),
+        true,
+        false,
+    );
+    let mut told = |happened| {
+        let (mut payload, mut scratch) = (Vec::new(), Vec::new());
+        let mut notes = Notes {
+            payload: &mut payload,
+            budget: 1000,
+            scratch: &mut scratch,
+            fd_channel: None,
+        };
+        let guests = Guests {
+            has_news: &|| false,
+            is_limited: &|| false,
+        };
+        flow.tell(HANDLE, 0, happened, &guests, &mut notes);
+        let news = decode(&payload).unwrap();
+        let told = news
+            .iter()
+            .map(|news| (news.head.flags.get(), news.data.to_vec()));
+        told.collect::<Vec<_>>()
+    };
+    let arrive = |peer: &mut TcpStream, total| {
+        peer.write_all(b"abc").unwrap();
+        while guest.peek(&mut [0; 99]).unwrap() < total {}
+    };
+    assert_eq!(told(false), [(WHOLE, Vec::new())]);
+    arrive(&mut peer, 3);
+    assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
+    assert_eq!(told(true), []);
+    // This also holds if unread data is already present.
+    arrive(&mut peer, 6);
+    assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
+    assert_eq!(told(true), []);
+    arrive(&mut peer, 9);
+    assert_eq!(told(true), [(EVENT, b"abc".to_vec())]);
+    peer.shutdown(std::net::Shutdown::Write).unwrap();
+    await_hang_up(&guest);
+    assert_eq!(told(true).len(), 1);
+    assert_eq!(told(true), []);
+}
+
+#[test]
+fn who_has_the_connection_is_told_how_much_has_come() {
+    let (guest, mut peer) = pair();
+    let (fd_channel, node) = FdChannel::pair().unwrap();
+    let streams = Streams::new(Some(Arc::new(fd_channel))).unwrap();
+    peer.write_all(b"ab").unwrap();
+    begin(&streams, &guest);
+    // The socket is not put in the channel, which would keep it open, before the first update.
+    assert!(node.take().unwrap().is_none());
+    let come = || {
+        let payload = told(&streams);
+        let news = only(&payload);
+        (news.head.flags.get(), news.here())
+    };
+    assert_eq!(come(), (WHOLE | HERE, Some(2)));
+    let (what, there) = node.take().unwrap().unwrap();
+    let mut there = TcpStream::from(there.unwrap());
+    assert_eq!(what, Given::Connection(HANDLE));
+    peer.write_all(b"hello").unwrap();
+    assert_eq!(come(), (EVENT | HERE, Some(7)));
+    let mut bytes = [0; 10];
+    assert_eq!(there.read(&mut bytes[..3]).unwrap(), 3);
+    peer.write_all(b"more").unwrap();
+    // The update counts the bytes received, not the bytes still unread.
+    assert_eq!(come(), (EVENT | HERE, Some(11)));
+    assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
+    assert_eq!((&guest).read(&mut bytes[..2]).unwrap(), 2);
+    assert_eq!(told(&streams), []);
+    streams.answered(90);
+    assert_eq!(come(), (WHOLE | HERE, Some(6)));
+    // The node closes its copy of the socket.
+    drop(there);
+    assert!(streams.consume(HANDLE, streams::NOT_HERE));
+    let payload = told(&streams);
+    let news = only(&payload);
+    assert_eq!((news.head.flags.get(), news.data), (WHOLE, &b"lomore"[..]));
+    assert!(!streams.consume(HANDLE, streams::NOT_HERE));
+    assert_eq!(told(&streams), []);
+    assert!(!streams.consume(HANDLE, 2));
+    assert_eq!(guest.peek(&mut bytes).unwrap(), 4);
+}
+
+#[test]
+fn who_has_no_room_for_a_connection_is_told_what_has_come() {
+    let (guest, mut peer) = pair();
+    let (fd_channel, node) = FdChannel::pair().unwrap();
+    drop(node);
+    let streams = Streams::new(Some(Arc::new(fd_channel))).unwrap();
+    begin(&streams, &guest);
+    peer.write_all(b"ab").unwrap();
+    assert_eq!(only(&told(&streams)).data, b"ab");
+}
+
+#[test]
+fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    peer.write_all(b"abcdef").unwrap();
+    assert_eq!(only(&told(&streams)).data, b"abcdef");
+    drop(peer);
+    await_hang_up(&guest);
+    guest.shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    // This report was in flight when the invalidation was sent.
+    assert!(!streams.consume(HANDLE, 2));
+    assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
+    let mut rest = [0; 10];
+    assert_eq!((&guest).read(&mut rest).unwrap(), 4);
+    assert_eq!(&rest[..4], b"cdef");
+}
+
+#[test]
+fn what_is_of_no_use_is_not_told_for_ever() {
+    use afield_link::streams::HELD;
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    peer.write_all(&[1; 50_000]).unwrap();
+    let mut bytes = 0;
+    for id in 100..400 {
+        let payload = told(&streams);
+        let news = only(&payload);
+        bytes += news.data.len();
+        assert_eq!(
+            news.data.is_empty(),
+            news.head.flags.get() & (HELD | MORE) == HELD | MORE
+        );
+        assert_eq!(news.head.ready.get(), IN | OUT);
+        assert_eq!(ask(&streams, HandleOp::Poll, id), Passing::On);
+        streams.answered(id);
+    }
+    assert!((WINDOW_BYTES / 2..WINDOW_BYTES).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn what_cannot_be_told_at_once_is_not_forgotten() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    // Another thread is writing to the link.
+    let busy = || Ok::<_, ()>(false);
+    assert_eq!(streams.tell_on(busy), Ok(true));
+    let mut payload = Vec::new();
+    let mut tell = || {
+        streams.tell(&mut payload);
+        Ok::<_, ()>(true)
+    };
+    assert_eq!(streams.tell_on(&mut tell), Ok(false));
+    let count = 3 * EAGER_BYTES;
+    let writer = std::thread::spawn(move || peer.write_all(&vec![1; count]).map(|()| peer));
+    let mut come = 0;
+    let mut turns = 0;
+    while come < count {
+        // In each round, only the second attempt finds the link free.
+        assert_eq!(streams.tell_on(busy), Ok(true));
+        assert!(streams.is_unfinished());
+        let mut payload = Vec::new();
+        streams.tell(&mut payload);
+        let news: usize = decode(&payload).unwrap().iter().map(|news| news.data.len()).sum();
+        come += news;
+        if news > 0 {
+            let tells = streams.consume(HANDLE, news as u64);
+            assert!(streams.is_unfinished() >= tells);
+        }
+        turns += 1;
+        assert!(turns < 1_000_000, "{come}");
+    }
+    drop(writer.join().unwrap().unwrap());
+}
+
+#[test]
+fn what_is_given_away_is_not_known_any_more() {
+    let (guest, mut peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    told(&streams);
+    streams.give_away(HANDLE);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    peer.write_all(b"x").unwrap();
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(told(&streams), []);
+}
+
+#[test]
+fn a_connection_with_urgent_data_is_not_told_of_any_more() {
+    let (guest, peer) = pair();
+    let streams = Streams::new(None).unwrap();
+    begin(&streams, &guest);
+    told(&streams);
+    rustix::net::send(&peer, b"!", rustix::net::SendFlags::OOB).unwrap();
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    // The urgent mark remains after the byte is read, and the kernel's count of readable bytes stops there.
+    rustix::net::recv(&guest, &mut [0; 1][..], rustix::net::RecvFlags::OOB).unwrap();
+    (&peer).write_all(b"behind it").unwrap();
+    assert_eq!(ask(&streams, HandleOp::Poll, 60), Passing::On);
+    streams.answered(60);
+    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+}
+
+/// Simulates a process that changes files and then writes to a guest while the agent is collecting changes.
+#[derive(Debug)]
+struct Changer(TcpStream, TcpStream);
+
+impl Piggyback for Changer {
+    fn piggyback(&self, _about: Option<u64>, _news: &mut Going) {
+        (&self.0).write_all(b"changed").unwrap();
+        while self.1.peek(&mut [0; 7]).unwrap() < 7 {}
+    }
+}
+
+#[test]
+fn who_hears_of_a_change_has_been_told_of_it() {
+    let (guest, peer) = pair();
+    let streams = Arc::new(Streams::new(None).unwrap());
+    begin(&streams, &guest);
+    told(&streams);
+    let teller = Teller {
+        facts: Arc::default(),
+        files: Some(Arc::new(Changer(peer, guest))),
+        streams: Arc::clone(&streams),
+    };
+    let mut news = Going::default();
+    teller.piggyback(None, &mut news);
+    assert!(news.streams.is_empty());
+    let payload = told(&streams);
+    assert_eq!(only(&payload).data, b"changed");
+}

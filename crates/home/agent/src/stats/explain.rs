@@ -1,0 +1,190 @@
+//! Per-job round-trip statistics for `afield explain`.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::Thread;
+use std::time::Duration;
+
+use afield_home_sys::thread::lock;
+use afield_link::wire::Usage;
+use afield_proto::reports::{Explained, Moved};
+use afield_proto::trips::{Count, Tally};
+
+use crate::now_ms;
+use crate::placement::spread::Supervisor;
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+/// Maximum number of finished jobs whose statistics are retained.
+const ENDED_JOBS_MAX: usize = 32;
+
+/// State shared by all processes of a job.
+#[derive(Debug)]
+pub struct Job {
+    /// Pid of the job's first process.
+    pub pid: u32,
+    /// The supervisor that receives resource usage reports, if this program is part of a `--spread` job.
+    pub supervisor: Option<Arc<Supervisor>>,
+    started_ms: u64,
+    left: Mutex<Left>,
+    /// A process other than the first one has executed a program.
+    executes: AtomicBool,
+    /// The thread that monitors the job's activity on its node.
+    follower: OnceLock<Thread>,
+}
+
+/// Accumulated statistics of a job's exited processes.
+#[derive(Debug, Default)]
+struct Left {
+    tally: Tally,
+    /// Number of exited processes.
+    processes: u32,
+    /// Command line of the job's first process, once it has exited.
+    command: String,
+    /// Total CPU time of the exited processes.
+    cpu: Duration,
+    /// The first process's total number of migrations and the most recent ones.
+    moves: (u32, Vec<Moved>),
+}
+
+impl Job {
+    /// Creates the record of a job that starts now.
+    pub fn new(pid: u32, supervisor: Option<Arc<Supervisor>>) -> Arc<Self> {
+        Arc::new(Self {
+            pid,
+            supervisor,
+            started_ms: now_ms(),
+            left: Mutex::default(),
+            executes: AtomicBool::new(false),
+            follower: OnceLock::new(),
+        })
+    }
+
+    /// Registers the calling thread as the job's monitor. It is unparked when the first process exits.
+    pub(crate) fn follow(&self) {
+        let _ = self.follower.set(std::thread::current());
+    }
+
+    /// Records that a process of the job has executed a program on a node.
+    pub(crate) fn executed(&self, pid: u32) {
+        self.executes.fetch_or(pid != self.pid, Ordering::Relaxed);
+    }
+
+    /// Whether the job executes other programs, as build tools do.
+    pub(crate) fn executes(&self) -> bool {
+        self.executes.load(Ordering::Relaxed)
+    }
+
+    /// Adds the CPU time of an exiting process to the job's total.
+    pub(crate) fn add_usage(&self, usage: &Usage) {
+        let used = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
+        let cpu = &mut lock(&self.left).cpu;
+        *cpu = cpu.saturating_add(used);
+    }
+
+    /// Returns the round trips, by cause, and the CPU time of the job's exited processes.
+    pub(crate) fn left(&self) -> ([Count; 4], Duration) {
+        let left = lock(&self.left);
+        (left.tally.by_cause(), left.cpu)
+    }
+}
+
+/// A finished job and its end time.
+#[derive(Debug)]
+struct Ended {
+    job: Arc<Job>,
+    ended_ms: u64,
+}
+
+/// A session's most recently ended jobs, oldest first.
+#[derive(Debug, Default)]
+pub struct EndedJobs(Mutex<VecDeque<Ended>>);
+
+impl EndedJobs {
+    /// Adds a removed deputy's statistics to its job, and records the job as ended if it is not among `others`,
+    /// the jobs of the remaining deputies. The caller holds the deputy table's lock.
+    pub(crate) fn keep_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
+        let job = &entry.job_record;
+        {
+            let mut left = lock(&job.left);
+            left.tally.merge(&lock(&entry.tally));
+            let moves = entry.moves();
+            let status = lock(&entry.status);
+            left.processes += u32::from(!status.hidden);
+            if entry.pid == job.pid {
+                left.command.clone_from(&status.command);
+                left.moves = moves;
+                // Wake the monitor now, since the next run of this job may start immediately.
+                if let Some(follower) = job.follower.get() {
+                    follower.unpark();
+                }
+            }
+        }
+        if others.all(|other| other != job.pid) {
+            let mut ended = lock(&self.0);
+            // A retried job has the same pid as its first attempt.
+            ended.retain(|other| other.job.pid != job.pid);
+            if ended.len() >= ENDED_JOBS_MAX {
+                ended.pop_front();
+            }
+            ended.push_back(Ended {
+                job: Arc::clone(job),
+                ended_ms: now_ms(),
+            });
+        }
+    }
+
+    /// The ended job whose first process was `pid`, and its end time.
+    fn find(&self, pid: u32) -> Option<(Arc<Job>, u64)> {
+        let jobs = lock(&self.0);
+        let ended = jobs.iter().find(|ended| ended.job.pid == pid)?;
+        Some((Arc::clone(&ended.job), ended.ended_ms))
+    }
+}
+
+impl Session {
+    /// Returns the round-trip statistics of a process and its job, or `None` if it does not belong to this
+    /// session.
+    pub(crate) fn explain(&self, pid: u32) -> Option<Explained> {
+        let link = self.writer.status();
+        // No deputy is removed while the table is locked, so each is counted exactly once.
+        let deputies = self.deputies.lock();
+        let entry = deputies.get(pid);
+        let same_job = |job: u32| deputies.iter().filter(move |other| other.job == job);
+        let member = entry.or_else(|| same_job(pid).next());
+        let (job, ended_ms) = match member {
+            Some(member) => (Arc::clone(&member.job_record), None),
+            None => {
+                let (job, ended_ms) = self.ended_jobs.find(pid)?;
+                (job, Some(ended_ms))
+            }
+        };
+        let left = lock(&job.left);
+        let mut all = left.tally.clone();
+        let mut processes = left.processes;
+        for other in same_job(job.pid) {
+            all.merge(&lock(&other.tally));
+            processes += u32::from(!lock(&other.status).hidden);
+        }
+        Some(Explained {
+            pid,
+            job: job.pid,
+            command: entry.map_or_else(
+                || left.command.clone(),
+                |entry| lock(&entry.status).command.clone(),
+            ),
+            node: self.name.clone(),
+            instead_of: None,
+            job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
+            ended: ended_ms.is_some(),
+            processes,
+            round_trip: link
+                .and_then(|status| status.round_trip)
+                .map(|(smoothed, _)| smoothed),
+            moves: entry.map_or_else(|| left.moves.clone(), |entry| entry.moves()),
+            own: entry.map(|entry| lock(&entry.tally).lines()),
+            all: all.lines(),
+        })
+    }
+}

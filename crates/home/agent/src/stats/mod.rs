@@ -1,0 +1,5 @@
+//! Statistics for `afield explain`, `afield top` and `afield bench rpc`.
+
+pub(crate) mod explain;
+pub(crate) mod file_trips;
+mod measure;

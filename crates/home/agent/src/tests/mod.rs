@@ -1,0 +1,822 @@
+//! Tests of a session with a mock node and mock deputies.
+
+mod hostile;
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+
+use afield_export::mounts::Told;
+use afield_link::control::{
+    GuestUse, HOME_INTERFACE, HomeClient, Load, MailSocket, NODE_INTERFACE, Node as Asked, Statistics,
+    dispatch_node,
+};
+use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::secure::Fingerprint;
+use afield_link::sharing::{SharedDescriptors, Sharers};
+use afield_link::stream::{Reader, Writer, split};
+use afield_link::wire::{
+    self, CallHeader, CallReply, Descriptor, HandleHeader, HandleOp, Inherited, MountPoint, Spawn,
+    SpawnError, Usage, Welcome,
+};
+use afield_proto::channel::{self, ChannelError, Incoming};
+use afield_proto::messages::{FromDeputy, RunRequest, ToDeputy};
+use afield_proto::runtime::RuntimeDir;
+use afield_rpc::endpoint::{Endpoint, Remote};
+use afield_rpc::{Answer, Pending};
+use zerocopy::IntoBytes;
+
+use super::stats::explain;
+use super::*;
+
+/// A mock node at the other end of a session.
+struct Node {
+    session: Arc<Session>,
+    reader: Reader,
+    writer: Writer,
+    calls: Arc<Endpoint<Writer>>,
+    home: HomeClient<Remote<Writer>>,
+    heard: Heard,
+}
+
+/// The mock node's queue of calls from home, and the pids of its guests.
+#[derive(Default)]
+struct Heard(Mutex<VecDeque<Said>>, Mutex<Vec<u32>>);
+
+#[derive(Debug)]
+enum Said {
+    Start(Box<Spawn>, Answer<Result<(), SpawnError>>),
+    Signal(u32, Vec<u8>),
+    Kill(u32),
+    /// Any other call, recorded as text.
+    Other(String),
+}
+
+impl Heard {
+    fn add(&self, said: Said) -> Result<(), String> {
+        lock(&self.0).push_back(said);
+        Ok(())
+    }
+}
+
+impl Asked for Heard {
+    type Fault = String;
+
+    fn start(&self, spawn: Spawn, answer: Answer<Result<(), SpawnError>>) -> Result<(), String> {
+        self.add(Said::Start(Box::new(spawn), answer))
+    }
+
+    fn mounts(&self, points: Vec<MountPoint>) -> Result<(), String> {
+        self.add(Said::Other(format!("mounts {points:?}")))
+    }
+
+    fn signal(&self, pid: u32, info: Vec<u8>) -> Result<(), String> {
+        self.add(Said::Signal(pid, info))
+    }
+
+    fn kill(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Kill(pid))
+    }
+
+    fn spare(&self, parent: u32, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("spare {parent} {pid}")))
+    }
+
+    fn spares_end(&self, parent: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("spares_end {parent}")))
+    }
+
+    fn recall_spares(&self, parent: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("recall_spares {parent}")))
+    }
+
+    fn settled(&self, parent: u32, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("settled {parent} {pid}")))
+    }
+
+    fn hold(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("hold {pid}")))
+    }
+
+    fn keep_cpu(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("keep_cpu {pid}")))
+    }
+
+    fn dies(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("dies {pid}")))
+    }
+
+    fn release(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("release {pid}")))
+    }
+
+    fn priority(&self, pid: u32, nice: i8) -> Result<(), String> {
+        self.add(Said::Other(format!("priority {pid} {nice}")))
+    }
+
+    fn ready(&self, pid: u32, handle: u64, events: u32, look: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("ready {pid} {handle} {events} {look}")))
+    }
+
+    fn guests(&self, answer: Answer<Vec<u32>>) -> Result<(), String> {
+        answer.send(&lock(&self.1)).map_err(|error| error.to_string())
+    }
+
+    fn statistics(&self, _: bool, answer: Answer<Statistics>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("statistics".to_owned()))
+    }
+
+    fn load(&self, answer: Answer<Load>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("load".to_owned()))
+    }
+
+    fn uses(&self, answer: Answer<Vec<GuestUse>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("uses".to_owned()))
+    }
+
+    fn rights_differ(&self) -> Result<(), String> {
+        self.add(Said::Other("rights_differ".to_owned()))
+    }
+
+    fn shared(
+        &self,
+        _: u32,
+        _: Vec<u32>,
+        _: Answer<Result<SharedDescriptors, Refusal>>,
+    ) -> Result<(), String> {
+        self.add(Said::Other("shared".to_owned()))
+    }
+
+    fn sharers(&self, _: Vec<u32>, answer: Answer<Sharers>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("sharers".to_owned()))
+    }
+
+    fn precopy(&self, _: u32, answer: Answer<Result<(MovedGuest, u64), Refusal>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("ahead".to_owned()))
+    }
+
+    fn round(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("round".to_owned()))
+    }
+
+    fn depart(&self, _: u32, _: bool, answer: Answer<Result<MovedGuest, Refusal>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("depart".to_owned()))
+    }
+
+    fn pages(&self, _: u32, answer: Answer<Result<u32, String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("pages".to_owned()))
+    }
+
+    fn stay(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("stay {pid}")))
+    }
+
+    fn departed(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("departed {pid}")))
+    }
+
+    fn arrive(&self, _: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("arrive".to_owned()))
+    }
+
+    fn prepare(&self, _: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("prepare".to_owned()))
+    }
+
+    fn renew(&self, _: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("renew".to_owned()))
+    }
+
+    fn filled(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("filled".to_owned()))
+    }
+
+    fn complete(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
+        drop(answer);
+        self.add(Said::Other("complete".to_owned()))
+    }
+
+    fn run(&self, pid: u32) -> Result<(), String> {
+        self.add(Said::Other(format!("run {pid}")))
+    }
+
+    fn lend(&self, end: u64, _: MailSocket, _: u64) -> Result<(), String> {
+        self.add(Said::Other(format!("lend {end}")))
+    }
+
+    fn mark(&self, way: u64, mark: u64) -> Result<(), String> {
+        self.add(Said::Other(format!("mark {way} {mark}")))
+    }
+
+    fn introduce(&self, _: Answer<Result<Fingerprint, String>>) -> Result<(), String> {
+        self.add(Said::Other("introduce".to_owned()))
+    }
+
+    fn listen(
+        &self,
+        way: u64,
+        _: Fingerprint,
+        _: Answer<Result<(SocketAddr, Fingerprint), String>>,
+    ) -> Result<(), String> {
+        self.add(Said::Other(format!("listen {way}")))
+    }
+
+    fn reach(
+        &self,
+        way: u64,
+        _: SocketAddr,
+        _: Fingerprint,
+        _: Answer<Result<(), String>>,
+    ) -> Result<(), String> {
+        self.add(Said::Other(format!("reach {way}")))
+    }
+
+    fn recall(&self, end: u64) -> Result<(), String> {
+        self.add(Said::Other(format!("recall {end}")))
+    }
+
+    fn restore(&self, end: u64) -> Result<(), String> {
+        self.add(Said::Other(format!("restore {end}")))
+    }
+}
+
+/// Builds a request to run `program`.
+fn request(program: &str) -> RunRequest {
+    let spawn = Spawn {
+        pid: 1,
+        program: program.into(),
+        arguments: vec![b"x".to_vec(), b"y".to_vec()],
+        environment: vec![],
+        directory: b"/".to_vec(),
+        umask: 0o22,
+        limits: vec![],
+        ignored: 0,
+        blocked: 0,
+        ipc_owner: false,
+        childless: true,
+        clocks_ns: [0; 2],
+        cpus: Vec::new(),
+        is_spread: false,
+        devices: None,
+        ids: [0; 6],
+        descriptors: vec![Descriptor {
+            number: 0,
+            object: Inherited::Handle {
+                handle: 0,
+                flags: 0,
+                stream: true,
+                terminal: false,
+                device: false,
+                offset: 0,
+                size: 0,
+            },
+        }],
+    };
+    RunRequest {
+        is_named: true,
+        world: 0,
+        place: Place::Embedded,
+        instances: 1,
+        place_name: "test".to_owned(),
+        supervisor: None,
+        verbose: true,
+        stay: false,
+        may_begin_here: false,
+        may_have_parent: false,
+        parent: None,
+        directory: false,
+        spawn,
+    }
+}
+
+impl Node {
+    fn new() -> Self {
+        Self::with((None, Generosity::NONE))
+    }
+
+    fn with(files: (Option<&Arc<Coherence>>, Generosity)) -> Self {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let (home_reader, home_writer) = split(Socket::Unix(ours)).unwrap();
+        let (mut reader, writer) = split(Socket::Unix(theirs)).unwrap();
+        reader.set_timeout(Some(Duration::from_secs(20))).unwrap();
+        let welcome = Welcome {
+            kernel: String::new(),
+            cpu_model: String::new(),
+            cpu: Default::default(),
+            protocol: afield_link::PROTOCOL,
+            version: String::new(),
+            refusal: None,
+            name: "made up".to_owned(),
+            cpus: 1,
+            keeps_contents: false,
+            file_systems: 1,
+            interfaces: vec![NODE_INTERFACE.offer()],
+        };
+        let calls = Endpoint::new(
+            writer.clone(),
+            &[&NODE_INTERFACE],
+            &[&HOME_INTERFACE],
+            &[HOME_INTERFACE.offer()],
+        )
+        .unwrap();
+        let session = Session::new(
+            "test".to_owned(),
+            RuntimeDir::at("/nonexistent"),
+            Connection {
+                reader: home_reader,
+                writer: home_writer,
+                welcome,
+                told: Told::default(),
+            },
+            None,
+            files,
+            Arc::new(Journal::new().unwrap()),
+        )
+        .unwrap();
+        let session = Arc::new(session);
+        for _ in 0..3 {
+            let reading = Arc::clone(&session);
+            spawn("link", move || reading.read_link()).unwrap();
+        }
+        let listening = Arc::clone(&session);
+        spawn("switchboard", move || listening.listen()).unwrap();
+        Self {
+            session,
+            reader,
+            writer,
+            home: HomeClient::new(calls.remote(0)),
+            calls,
+            heard: Heard::default(),
+        }
+    }
+
+    /// Starts a job with a mock deputy.
+    fn start_job(&mut self, pid: u32) -> Played {
+        self.start_job_that(pid, Ok(()))
+    }
+
+    /// Starts a job for which the mock node reports `outcome`.
+    fn start_job_that(&mut self, pid: u32, outcome: Result<(), SpawnError>) -> Played {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        let request = request("/bin/x");
+        self.session
+            .start_job(
+                explain::Job::new(pid, None),
+                request,
+                None,
+                theirs.into(),
+                Incoming::default(),
+            )
+            .unwrap();
+        let mut played = Played::new(pid, ours);
+        let ToDeputy::Accepted { handle_first } = played.told().1 else {
+            panic!("not accepted");
+        };
+        let Said::Start(spawn, answer) = self.control() else {
+            panic!("no spawn");
+        };
+        assert_eq!(spawn.pid, pid);
+        assert!(matches!(
+            spawn.descriptors[0].object,
+            Inherited::Handle { handle, .. } if handle == handle_first
+        ));
+        answer.send(&outcome).unwrap();
+        assert!(matches!(played.told().1, ToDeputy::Spawned(told) if told == outcome));
+        played
+    }
+
+    /// Waits until home has processed all earlier frames, and asserts that no unexpected call arrived.
+    fn ping(&mut self) {
+        let ping = self.home.begin_ping().unwrap();
+        self.wait(ping);
+        assert!(lock(&self.heard.0).is_empty());
+    }
+
+    fn fork(&self, pid: u32) -> Fork {
+        self.home.begin_fork(pid, 17, false, true).unwrap()
+    }
+
+    /// Reads frames until the reply to `pending` arrives.
+    fn wait<T: serde::de::DeserializeOwned>(&mut self, mut pending: Pending<T, Remote<Writer>>) -> T {
+        loop {
+            if let Some(result) = pending.poll() {
+                return result.unwrap();
+            }
+            let frame = self.frame();
+            assert_eq!(frame.kind, Kind::Control);
+            self.take(&frame);
+        }
+    }
+
+    fn take(&mut self, frame: &Frame) {
+        if let Some(execution) = self.calls.receive(&frame.payload).unwrap() {
+            dispatch_node(&self.heard, execution).unwrap();
+        }
+    }
+
+    fn frame(&mut self) -> Frame {
+        self.reader.read_frame().unwrap()
+    }
+
+    /// Returns home's next call to the node.
+    fn control(&mut self) -> Said {
+        loop {
+            if let Some(said) = lock(&self.heard.0).pop_front() {
+                return said;
+            }
+            let frame = self.frame();
+            assert_eq!(frame.kind, Kind::Control);
+            self.take(&frame);
+        }
+    }
+
+    fn call(&mut self, id: u64, pid: u32) {
+        let header = CallHeader {
+            pid: pid.into(),
+            tid: pid.into(),
+            number: afield_abi::syscalls::nr::GETPRIORITY.into(),
+            buffers: 0.into(),
+            arguments: [0.into(); 6],
+            result: 0.into(),
+        };
+        self.writer
+            .write_frame(Kind::Call, id, &[header.as_bytes()])
+            .unwrap();
+    }
+
+    fn operate(&mut self, id: u64, pid: u32, op: HandleOp, data: &[u8]) {
+        let header = HandleHeader {
+            pid: pid.into(),
+            op: (op as u32).into(),
+            handle: 1.into(),
+            offset: (-1).into(),
+            argument: 0.into(),
+            size: 0.into(),
+            flags: 0.into(),
+            area_place: 0.into(),
+            area_length: 0.into(),
+        };
+        self.writer
+            .write_frame(Kind::Handle, id, &[header.as_bytes(), data])
+            .unwrap();
+    }
+
+    /// Returns the result in the next frame, which must be the reply to `id`.
+    fn result(&mut self, kind: Kind, id: u64) -> i64 {
+        let frame = self.frame();
+        assert_eq!((frame.kind, frame.id), (kind, id));
+        // Both kinds of reply begin with the result.
+        i64::from_le_bytes(*frame.payload.first_chunk().unwrap())
+    }
+
+    /// Asserts that the session ends and the deputy is given a reason containing `why`.
+    fn expect_refusal(mut self, mut deputy: Played, why: &str) {
+        let mut message = deputy.told().1;
+        // The valid part of the input may have produced notices first.
+        while matches!(message, ToDeputy::Notice(_)) {
+            message = deputy.told().1;
+        }
+        let ToDeputy::Gone(text) = message else {
+            panic!("{message:?}");
+        };
+        assert!(text.contains(why), "{text}");
+        while self.reader.read_frame().is_ok() {}
+        assert!(self.session.is_over());
+        let start = Instant::now();
+        while self.session.deputies.count() > 0 {
+            assert!(start.elapsed() < Duration::from_secs(10));
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+type Fork = Pending<Result<u32, i32>, Remote<Writer>>;
+
+/// A mock deputy, driven by the test.
+struct Played {
+    pid: u32,
+    channel: UnixStream,
+    incoming: Incoming,
+}
+
+impl Played {
+    fn new(pid: u32, channel: UnixStream) -> Self {
+        Self {
+            pid,
+            channel,
+            incoming: Incoming::default(),
+        }
+    }
+
+    fn frame(&mut self) -> Result<Frame, ChannelError> {
+        self.incoming.wait_frame(self.channel.as_fd())
+    }
+
+    fn told(&mut self) -> (u64, ToDeputy) {
+        let frame = self.frame().unwrap();
+        assert_eq!(frame.kind, Kind::Control);
+        (frame.id, wire::decode(&frame.payload).unwrap())
+    }
+
+    fn tell(&mut self, id: u64, message: &FromDeputy) {
+        channel::send_control(self.channel.as_fd(), id, message, None).unwrap();
+    }
+
+    fn answer(&mut self, kind: Kind, id: u64, result: i64) {
+        let head = CallReply {
+            result: result.into(),
+        };
+        channel::send(self.channel.as_fd(), kind, id, &[head.as_bytes()], None).unwrap();
+    }
+}
+
+#[test]
+fn calls_and_signals_cross_in_order() {
+    let mut node = Node::new();
+    let mut deputy = node.start_job(4_000_001);
+    for id in 1..200 {
+        node.call(id, deputy.pid);
+        let frame = deputy.frame().unwrap();
+        assert_eq!((frame.kind, frame.id), (Kind::Call, id));
+        deputy.tell(0, &FromDeputy::Signal(vec![id as u8; 128]));
+        deputy.answer(Kind::CallReply, id, id as i64 * 3);
+        let Said::Signal(pid, info) = node.control() else {
+            panic!("no signal");
+        };
+        assert_eq!((pid, info), (deputy.pid, vec![id as u8; 128]));
+        assert_eq!(node.result(Kind::CallReply, id), id as i64 * 3);
+    }
+    // Unsolicited replies are not forwarded.
+    deputy.answer(Kind::CallReply, 999, 1);
+    deputy.answer(Kind::HandleReply, 999, 1);
+    node.ping();
+    assert_eq!(
+        node.session.processes()[0].trips.map(|count| count.trips),
+        [0, 0, 0, 199]
+    );
+    assert_eq!(node.session.processes()[0].command, "x y");
+}
+
+#[test]
+fn everything_outstanding_is_answered_when_a_deputy_dies() {
+    let mut node = Node::new();
+    let deputy = node.start_job(4_000_002);
+    let pid = deputy.pid;
+    node.call(1, pid);
+    node.operate(2 | FILE_ID, pid, HandleOp::Read, &[]);
+    let mut fork = node.fork(pid);
+    node.ping();
+    drop(deputy);
+    assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
+    let mut answered = Vec::new();
+    for _ in 0..3 {
+        let frame = node.frame();
+        match frame.kind {
+            Kind::Control => node.take(&frame),
+            _ => answered.push(frame.id),
+        }
+    }
+    answered.sort_unstable();
+    assert_eq!(answered, [1, 2 | FILE_ID]);
+    assert_eq!(fork.poll(), Some(Ok(Err(libc::ESRCH))));
+    // Late requests are answered too, after a kill so that the guest does not resume.
+    node.call(5, pid);
+    assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
+    assert_eq!(node.result(Kind::CallReply, 5), -i64::from(libc::EINTR));
+    node.operate(6 | FILE_ID, pid, HandleOp::Read, &[]);
+    assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
+    assert_eq!(
+        node.result(Kind::HandleReply, 6 | FILE_ID),
+        -i64::from(libc::EINTR)
+    );
+    node.operate(7 | FILE_ID, pid, HandleOp::Close, &[]);
+    let late = node.fork(pid);
+    assert_eq!(node.wait(late), Err(libc::ESRCH));
+}
+
+#[test]
+fn forks_exits_and_usage() {
+    let mut node = Node::new();
+    let mut parent = node.start_job(4_000_003);
+    let (childs, agents) = UnixStream::pair().unwrap();
+    let fork = node.fork(parent.pid);
+    let (id, ToDeputy::Fork { exit_signal: 17, .. }) = parent.told() else {
+        panic!("no fork");
+    };
+    let message = FromDeputy::Forked(Ok(4_000_004));
+    channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
+    drop(agents);
+    assert_eq!(node.wait(fork), Ok(4_000_004));
+    let mut child = Played::new(4_000_004, childs);
+    assert_eq!(node.session.processes().len(), 2);
+    let usage = Usage {
+        user_us: 5,
+        ..Usage::default()
+    };
+    node.home.exit(child.pid, 256, usage).unwrap();
+    let (_, message) = parent.told();
+    assert!(
+        matches!(message, ToDeputy::ChildUsage { pid: 4_000_004, usage: told } if told == usage),
+        "{message:?}"
+    );
+    assert!(matches!(child.told().1, ToDeputy::Exit { status: 256 }));
+    drop(child);
+    parent.tell(0, &FromDeputy::Reaped { pid: 4_000_004 });
+    // The child's usage is added to the parent's, and no `Kill` was sent for the child.
+    node.ping();
+    let total = |node: &Node| {
+        let entry = node.session.deputy(4_000_003).unwrap();
+        lock(&entry.status).children_usage.user_us
+    };
+    let start = Instant::now();
+    while total(&node) != 5 {
+        assert!(start.elapsed() < Duration::from_secs(10));
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// When a guest reaps a child on the node, its deputy reaps the child's deputy.
+#[test]
+fn a_parent_is_told_to_wait() {
+    let mut node = Node::new();
+    let mut parent = node.start_job(4_000_010);
+    let (childs, agents) = UnixStream::pair().unwrap();
+    let fork = node.fork(parent.pid);
+    let (id, _) = parent.told();
+    let message = FromDeputy::Forked(Ok(4_000_011));
+    channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
+    drop(agents);
+    assert_eq!(node.wait(fork), Ok(4_000_011));
+    let child = Played::new(4_000_011, childs);
+    let usage = Usage {
+        user_us: 5,
+        ..Usage::default()
+    };
+    node.home.exit(child.pid, 0, usage).unwrap();
+    node.home.reap(parent.pid, child.pid).unwrap();
+    // Reaping an unknown grandchild has no effect.
+    node.home.reap(child.pid, 4_000_012).unwrap();
+    assert!(matches!(parent.told().1, ToDeputy::ChildUsage { .. }));
+    assert!(matches!(parent.told().1, ToDeputy::Reap { pid: 4_000_011 }));
+    node.ping();
+    let entry = node.session.deputy(parent.pid).unwrap();
+    assert_eq!(lock(&entry.status).children_usage, usage);
+    parent.tell(0, &FromDeputy::Reaped { pid: child.pid });
+    node.call(1, parent.pid);
+    assert_eq!(parent.frame().unwrap().kind, Kind::Call);
+}
+
+/// Makes the mock deputy `owner` pre-fork a deputy with this pid.
+fn prepare(node: &mut Node, owner: &mut Played, pid: u32) -> Played {
+    let (round, message) = owner.told();
+    assert!(matches!(message, ToDeputy::Prepare), "{message:?}");
+    let (childs, agents) = UnixStream::pair().unwrap();
+    childs.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let message = FromDeputy::Spare(Ok(pid));
+    channel::send_control(owner.channel.as_fd(), round, &message, Some(agents.as_fd())).unwrap();
+    let said = node.control();
+    let expected = format!("spare {} {pid}", owner.pid);
+    assert!(
+        matches!(&said, Said::Other(text) if *text == expected),
+        "{said:?}"
+    );
+    Played::new(pid, childs)
+}
+
+#[test]
+fn a_spare_is_used_or_given_back() {
+    let mut node = Node::new();
+    let mut parent = node.start_job(4_000_080);
+    let pid = parent.pid;
+    let entry = node.session.deputy(pid).unwrap();
+    node.session.prepare_spares(&entry).unwrap();
+    let mut first = prepare(&mut node, &mut parent, 4_000_081);
+    let second = prepare(&mut node, &mut parent, 4_000_082);
+    assert_eq!(node.session.processes().len(), 1);
+    // The first spare gets a spare of its own.
+    let below = prepare(&mut node, &mut first, 4_000_083);
+
+    node.home.forked(pid, first.pid).unwrap();
+    assert!(matches!(first.told().1, ToDeputy::Begin));
+    assert!(matches!(parent.told().1, ToDeputy::Activate { pid: 4_000_081 }));
+    parent.tell(0, &FromDeputy::Settled { pid: first.pid });
+    let said = node.control();
+    assert!(
+        matches!(&said, Said::Other(text) if text == "settled 4000080 4000081"),
+        "{said:?}"
+    );
+    assert_eq!(node.session.processes().len(), 2);
+
+    node.home.unfork(pid, second.pid).unwrap();
+    assert!(matches!(parent.told().1, ToDeputy::EndSpare { pid: 4_000_082 }));
+    // A child forked with a nonexistent spare is killed.
+    for (parent, gone) in [(pid, second.pid), (pid, 4_000_089)] {
+        node.home.forked(parent, gone).unwrap();
+        assert!(matches!(node.control(), Said::Kill(killed) if killed == gone));
+    }
+
+    // Spares are terminated before their parent waits for children.
+    let child = node.session.deputy(first.pid).unwrap();
+    node.session.end_spares(&child).unwrap();
+    assert!(matches!(first.told().1, ToDeputy::EndSpares));
+    let said = node.control();
+    assert!(
+        matches!(&said, Said::Other(text) if text == "spares_end 4000081"),
+        "{said:?}"
+    );
+    drop(below);
+    node.home.forked(pid, first.pid).unwrap();
+    node.expect_refusal(parent, "4000081 is not a spare deputy of 4000080");
+}
+
+#[test]
+fn a_fork_taken_back_keeps_its_channel_until_its_end() {
+    let mut node = Node::new();
+    let mut parent = node.start_job(4_000_005);
+    let (childs, agents) = UnixStream::pair().unwrap();
+    let pid = parent.pid;
+    let fork = node.fork(pid);
+    let (id, _) = parent.told();
+    let message = FromDeputy::Forked(Ok(4_000_006));
+    channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
+    drop(agents);
+    assert_eq!(node.wait(fork), Ok(4_000_006));
+    node.home.unfork(pid, 4_000_006).unwrap();
+    assert!(matches!(parent.told().1, ToDeputy::Unfork { pid: 4_000_006 }));
+    let mut child = Played::new(4_000_006, childs);
+    assert_eq!(
+        child.incoming.receive(child.channel.as_fd(), false).unwrap(),
+        channel::Received::Nothing
+    );
+    assert_eq!(node.session.processes().len(), 1);
+    drop(child);
+    node.ping();
+}
+
+#[test]
+fn a_program_that_cannot_be_executed_is_not_killed() {
+    let mut node = Node::new();
+    let error = SpawnError {
+        step: "execve".to_owned(),
+        errno: libc::ENOEXEC,
+    };
+    let deputy = node.start_job_that(4_000_007, Err(error));
+    drop(deputy);
+    let again = node.start_job(4_000_007);
+    drop(again);
+    assert!(matches!(node.control(), Said::Kill(4_000_007)));
+}
+
+#[test]
+fn refusals_are_told_once_each() {
+    let mut node = Node::new();
+    let mut deputy = node.start_job(4_000_009);
+    for why in ["one thing", "one thing", "another\x1b[2J"] {
+        let why = why.to_owned();
+        node.home.refused(deputy.pid, 46, libc::EOPNOTSUPP, why).unwrap();
+    }
+    node.call(1, deputy.pid);
+    for why in ["one thing", "another [2J"] {
+        let (_, message) = deputy.told();
+        let ToDeputy::Notice(text) = message else {
+            panic!("{message:?}");
+        };
+        let called = "x (4000009): sendmsg is not supported on a node and fails with EOPNOTSUPP";
+        assert_eq!(text, format!("{called}: {why}"));
+    }
+    assert_eq!(deputy.frame().unwrap().kind, Kind::Call);
+}
+
+#[test]
+fn unsupported_calls_are_told_once() {
+    let mut node = Node::new();
+    let mut deputy = node.start_job(4_000_008);
+    for _ in 0..3 {
+        node.home.unsupported(deputy.pid, 101, libc::EPERM).unwrap();
+    }
+    node.call(1, deputy.pid);
+    let (_, message) = deputy.told();
+    let ToDeputy::Notice(text) = message else {
+        panic!("{message:?}");
+    };
+    assert_eq!(
+        text,
+        "x (4000008): ptrace is not supported on a node and fails with EPERM"
+    );
+    assert_eq!(deputy.frame().unwrap().kind, Kind::Call);
+}

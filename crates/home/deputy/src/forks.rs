@@ -1,0 +1,148 @@
+//! Forks the deputy when its guest forks.
+
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use afield_home_sys::process::{self, Forked};
+use afield_home_sys::thread::lock;
+use afield_proto::channel::{self, ChannelError};
+use afield_proto::messages::FromDeputy;
+
+use crate::main_loop::{Lead, Next};
+use crate::waits::news_of_child;
+use crate::{Deputy, Handles, Parts, out_of_the_way};
+
+impl Deputy {
+    /// Forks the deputy and reports the result to the agent.
+    pub(crate) fn fork(self: &Arc<Self>, lead: &mut Lead, id: u64, exit_signal: u32, sibling: bool) -> Next {
+        let (agents, childs) = match UnixStream::pair() {
+            Ok((agents, childs)) => (agents, out_of_the_way(childs.into())),
+            Err(error) => {
+                let errno = error.raw_os_error().unwrap_or(libc::EAGAIN);
+                self.tell(id, &FromDeputy::Forked(Err(errno)));
+                return Next::Same;
+            }
+        };
+        let inventory = lock(&self.handles).inventory();
+        let dispositions = *lock(&self.dispositions);
+        let area = lock(&self.area).clone();
+        let left = self.readiness.left();
+        let raw = sibling || exit_signal != libc::SIGCHLD as u32;
+        self.await_starting();
+        let alone = raw.then(|| (self.gate.write(), self.workers.hold()));
+        let sending = lock(&self.sending);
+        let fork = || match raw {
+            true => process::fork_raw(exit_signal, sibling),
+            false => process::fork(),
+        };
+        let forked = match fork() {
+            // Spare deputies may have exhausted the process limit.
+            Err(libc::EAGAIN) if self.has_spares() => {
+                self.end_spares_in_order();
+                fork()
+            }
+            forked => forked,
+        };
+        // Forward signals that arrived before or during the fork ahead of the reply. The child deputy did not
+        // receive them, and the node compensates for that. It does receive later signals sent to its process
+        // group.
+        let answer = |result, descriptor| {
+            let _ = self.forward_signals();
+            let _ = channel::send_control(self.channel.as_fd(), id, &FromDeputy::Forked(result), descriptor);
+        };
+        match forked {
+            Err(errno) => {
+                answer(Err(errno), None);
+                Next::Same
+            }
+            Ok(Forked::Parent(pid)) => {
+                if !sibling {
+                    self.children.born(pid);
+                }
+                answer(Ok(pid), Some(agents.as_fd()));
+                Next::Same
+            }
+            Ok(Forked::Child) => {
+                // These lock guards belong to the parent.
+                std::mem::forget((alone, sending));
+                let channel = process::adopt(childs.as_raw_fd());
+                let mut keep: Vec<_> = inventory.iter().map(|&(_, number, ..)| number).collect();
+                keep.push(channel.as_raw_fd());
+                keep.extend(afield_home_sys::proc::kept());
+                keep.sort_unstable();
+                process::close_all_but(&keep);
+                std::mem::forget((agents, childs));
+                let parts = Parts {
+                    channel,
+                    handles: Handles::from_inventory(&inventory),
+                    ignored: 0,
+                    root: None,
+                    terminal: self.terminal.clone(),
+                    dump_directory: Arc::clone(&self.dump_directory),
+                };
+                match Self::build(parts, dispositions, raw || self.raw) {
+                    Ok(child) => {
+                        // The child inherits the shared mapping.
+                        *lock(&child.area) = area;
+                        child.readiness.inherit(left);
+                        Next::Child(child, Box::new(lead.of_child()))
+                    }
+                    // The agent sees the channel close and kills the guest.
+                    Err(_) => process::exit(process::EXIT_OWN_FAILURE.into()),
+                }
+            }
+        }
+    }
+
+    /// Undoes a fork by killing the child deputy without the guest noticing.
+    pub(crate) fn unfork(&self, pid: u32) {
+        if !self.children.hide(pid) {
+            // A sibling (`CLONE_PARENT`) cannot be reaped by this process.
+            let _ = process::kill(pid, libc::SIGKILL);
+            return;
+        }
+        let sending = lock(&self.sending);
+        let _ = self.forward_signals();
+        process::kill_and_reap(pid);
+        self.swallow_ends(&[pid]);
+        drop(sending);
+    }
+
+    /// Forwards pending signals, except those that report the exit of the children in `pids`. The caller must
+    /// hold `sending`.
+    pub(crate) fn swallow_ends(&self, pids: &[u32]) {
+        let hidden = |info: &_| news_of_child(info).is_some_and(|(pid, _)| pids.contains(&pid));
+        let _ = self.with_announcement(|| {
+            let mut swallowed = false;
+            self.signals.take(|info| {
+                if hidden(info) || self.is_of_spare(info) {
+                    swallowed = true;
+                    return Ok(());
+                }
+                self.forward(info)
+            })?;
+            self.replace_swallowed(swallowed)
+        });
+    }
+
+    /// Synthesizes a child's `SIGCHLD` that may have been lost because the kernel coalesced it with the
+    /// suppressed `SIGCHLD` of a hidden child.
+    pub(crate) fn replace_swallowed(&self, swallowed: bool) -> Result<(), ChannelError> {
+        if !swallowed {
+            return Ok(());
+        }
+        // Spares that exit together produce only one signal.
+        let stops = lock(&self.dispositions).hears_stops();
+        let mut first = process::waitable_child(stops);
+        while first.is_some_and(|pid| self.reap_spare(pid)) {
+            first = process::waitable_child(stops);
+        }
+        let others = first.into_iter().chain(self.children.known());
+        let mut news = others.filter_map(|pid| process::news_of(pid, stops));
+        match news.find(|info| self.children.replaces(info)) {
+            Some(info) => self.pass_on(&info),
+            None => Ok(()),
+        }
+    }
+}

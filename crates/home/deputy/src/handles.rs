@@ -1,0 +1,210 @@
+//! The deputy's handle table: the open files that it holds at home on behalf of its guest.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
+
+use afield_abi::sockets::is_told_once;
+use afield_home_sys::{proc, process};
+use rustix::fs::{FileType, OFlags};
+use serde::{Deserialize, Serialize};
+
+/// The kind of an open file, which determines how I/O on it is performed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sort {
+    /// A regular file: it has an offset, and reads never wait for another process.
+    Regular,
+    /// A pipe or socket, on which I/O can be attempted without blocking.
+    Stream,
+    /// A terminal, subject to job control.
+    Terminal,
+    /// Any other file, such as a non-terminal device.
+    Other,
+}
+
+/// An open file that the deputy holds on behalf of its guest.
+#[derive(Debug, Clone)]
+pub struct Handle {
+    /// The descriptor, shared so that operations in progress keep it open.
+    pub file: Arc<OwnedFd>,
+    /// The kind of file.
+    pub sort: Sort,
+    /// Whether the guest created the object, in which case only guests have it open.
+    pub own: bool,
+    /// A connection error that the kernel has reported but the guest has not received yet, or 0.
+    untold: Arc<AtomicI32>,
+}
+
+impl Handle {
+    /// Wraps `file` and determines its kind.
+    pub fn new(file: OwnedFd) -> Self {
+        let sort = match rustix::fs::fstat(&file) {
+            Ok(status) => match FileType::from_raw_mode(status.st_mode) {
+                FileType::RegularFile => Sort::Regular,
+                FileType::Fifo | FileType::Socket => Sort::Stream,
+                FileType::CharacterDevice if rustix::termios::isatty(&file) => Sort::Terminal,
+                _ => Sort::Other,
+            },
+            Err(_) => Sort::Other,
+        };
+        Self {
+            file: Arc::new(file),
+            sort,
+            own: false,
+            untold: Arc::default(),
+        }
+    }
+
+    /// Returns whether the file is eligible for write-behind or read-ahead: a writable pipe, terminal or
+    /// regular file, or the read end of an anonymous pipe, which others cannot open by name.
+    pub fn is_told_ahead(&self) -> bool {
+        let is_nameless = || {
+            let name = proc::link(&format!("self/fd/{}", self.file.as_raw_fd()));
+            name.is_ok_and(|name| name.starts_with(b"pipe:["))
+        };
+        self.sort != Sort::Other && (self.is_written() || self.sort == Sort::Stream && is_nameless())
+    }
+
+    /// Returns whether the file is open for writing and is not a socket.
+    pub fn is_written(&self) -> bool {
+        let flags = rustix::fs::fcntl_getfl(&self.file);
+        !is_socket(self.file.as_fd()) && flags.is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::RDONLY)
+    }
+
+    /// Saves an error that followed a partial transfer, so that the next operation returns it. Only errors
+    /// that the kernel reports just once are saved.
+    pub fn keep_failure(&self, errno: i32) {
+        if is_told_once(errno) {
+            self.untold.store(errno, Ordering::SeqCst);
+        }
+    }
+
+    /// Takes the saved errno that has not yet been reported to the guest.
+    pub fn take_failure(&self) -> Option<i32> {
+        Some(self.untold.swap(0, Ordering::SeqCst)).filter(|errno| *errno != 0)
+    }
+}
+
+/// Returns whether `file` is an open socket.
+pub fn is_socket(file: BorrowedFd<'_>) -> bool {
+    rustix::net::sockopt::socket_type(file).is_ok()
+}
+
+fn identity(file: BorrowedFd<'_>) -> rustix::io::Result<(u64, u64)> {
+    rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino))
+}
+
+/// A map from handles to open files.
+#[derive(Debug, Default)]
+pub struct Handles {
+    open: HashMap<u64, Handle>,
+    /// Unused descriptors that stay open, because closing one would release the record locks on its file.
+    pinned: Vec<Arc<OwnedFd>>,
+}
+
+impl Handles {
+    /// Returns the open file for `handle`, if any.
+    pub fn get(&self, handle: u64) -> Option<Handle> {
+        self.open.get(&handle).cloned()
+    }
+
+    /// Adds an open file that may be shared with non-guest processes.
+    pub fn insert(&mut self, handle: u64, file: OwnedFd) {
+        self.open.insert(handle, Handle::new(file));
+    }
+
+    /// Adds an open file that a guest has just created.
+    pub fn insert_own(&mut self, handle: u64, file: OwnedFd) {
+        let object = Handle {
+            own: true,
+            ..Handle::new(file)
+        };
+        self.open.insert(handle, object);
+    }
+
+    /// Removes a handle. Its file is closed once no operation on it is in progress.
+    pub fn remove(&mut self, handle: u64) -> Option<Handle> {
+        let removed = self.open.remove(&handle)?;
+        self.pinned
+            .retain(|file| identity(file.as_fd()) != identity(removed.file.as_fd()));
+        Some(removed)
+    }
+
+    /// Keeps a descriptor open until an object of the same regular file is closed. Without such an object it is closed now.
+    pub fn pin(&mut self, file: Arc<OwnedFd>) {
+        if self.has_file(file.as_fd()) {
+            self.pinned.push(file);
+        }
+    }
+
+    /// All descriptors of regular files, including the pinned ones.
+    pub fn regular_files(&self) -> impl Iterator<Item = &Arc<OwnedFd>> {
+        let regular = self.open.values().filter(|object| object.sort == Sort::Regular);
+        regular.map(|object| &object.file).chain(&self.pinned)
+    }
+
+    /// Replaces the descriptor of `handle` with a duplicate, and returns the old descriptor.
+    pub fn replace(&mut self, handle: u64, file: OwnedFd) -> Option<Arc<OwnedFd>> {
+        let object = self.open.get_mut(&handle)?;
+        Some(std::mem::replace(&mut object.file, Arc::new(file)))
+    }
+
+    /// Returns all handles with their open files.
+    pub fn all(&self) -> Vec<(u64, Handle)> {
+        self.open
+            .iter()
+            .map(|(&number, handle)| (number, handle.clone()))
+            .collect()
+    }
+
+    /// Returns whether any handle refers to the same regular file as `file`.
+    pub fn has_file(&self, file: BorrowedFd<'_>) -> bool {
+        let mut regular = self.open.values().filter(|object| object.sort == Sort::Regular);
+        regular.any(|object| identity(object.file.as_fd()) == identity(file))
+    }
+
+    /// Returns the number of open handles.
+    pub fn count(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Returns the descriptor numbers of all open files in ascending order.
+    pub fn numbers(&self) -> Vec<RawFd> {
+        let mut numbers: Vec<_> = self.open.values().map(|handle| handle.file.as_raw_fd()).collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
+    /// Snapshots the table for a forked child. Take the snapshot before the fork and use it only in the
+    /// child.
+    pub fn inventory(&self) -> Vec<(u64, RawFd, Sort, bool)> {
+        self.open
+            .iter()
+            .map(|(&id, handle)| (id, handle.file.as_fd().as_raw_fd(), handle.sort, handle.own))
+            .collect()
+    }
+
+    /// Rebuilds the table in a forked child, taking ownership of the inherited descriptors.
+    pub fn from_inventory(inventory: &[(u64, RawFd, Sort, bool)]) -> Self {
+        let open = inventory
+            .iter()
+            .map(|&(id, number, sort, own)| {
+                let file = Arc::new(process::adopt(number));
+                (
+                    id,
+                    Handle {
+                        file,
+                        sort,
+                        own,
+                        untold: Arc::default(),
+                    },
+                )
+            })
+            .collect();
+        Self {
+            open,
+            pinned: Vec::new(),
+        }
+    }
+}

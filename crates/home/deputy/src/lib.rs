@@ -1,0 +1,304 @@
+//! The deputy: the process that represents a guest at home. It executes the guest's system calls, holds its
+//! descriptors, receives its signals and exits with its status.
+//!
+//! The main thread waits for messages and signals and executes non-blocking requests inline. A request that
+//! may block is first attempted without blocking, then handed to a worker if necessary. The main thread never
+//! blocks on anything else, so cancellation, signals and forks are never delayed. It is also the thread that
+//! receives signals sent to this pid, and the one that forks, so that a child's main thread runs on a real
+//! main-thread stack.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`main_loop`] | the main loop |
+//! | [`workers`] | threads for blocking calls, and cancellation |
+//! | [`calls`], [`waits`] | forwarded system calls |
+//! | [`handles`], [`operations`] | descriptors, and operations on them |
+//! | [`sockets`] | sending and receiving socket messages |
+//! | [`readiness`] | readiness events for programs that poll |
+//! | [`signals`] | forwarding signals to the guest |
+//! | [`terminal`] | restoring the user's terminal |
+//! | [`user`] | messages to the job's user |
+//! | [`locks`] | record locks |
+//! | [`mirror`] | making the guest's open files visible at home |
+//! | [`forks`], [`spares`] | child deputies, including pre-forked ones |
+//! | [`restore`] | turning into the program when the guest migrates home |
+
+mod calls;
+mod forks;
+mod handles;
+mod high_fds;
+mod locks;
+mod main_loop;
+mod mirror;
+mod operations;
+mod promotion;
+mod readiness;
+pub mod restore;
+pub mod run;
+mod signals;
+mod sockets;
+mod spares;
+pub mod terminal;
+#[cfg(test)]
+mod tests;
+mod user;
+mod waits;
+mod workers;
+
+use std::borrow::Borrow;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, RwLock};
+
+use afield_home_sys::call::Prepared;
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::sys::Area;
+use afield_link::wire::{CallReply, HandleReply};
+use afield_proto::channel::{self, ChannelError};
+use afield_proto::messages::FromDeputy;
+use rustix::event::{EventfdFlags, eventfd};
+use zerocopy::IntoBytes;
+
+pub use handles::Handles;
+pub use high_fds::out_of_the_way;
+use locks::LockFiles;
+pub use main_loop::Lead;
+use readiness::{Known, Readiness};
+use signals::{Dispositions, SignalDescriptor};
+use spares::Spares;
+pub use terminal::Terminal;
+use user::ClosedStderr;
+use waits::Children;
+use workers::Workers;
+
+/// Job information from `afield run`, used for messages to the user.
+#[derive(Debug)]
+pub struct Root {
+    /// The command's name.
+    pub name: String,
+    /// The handle of the job's standard error, if the deputy holds it.
+    pub stderr: Option<u64>,
+}
+
+/// State shared by all threads of a deputy.
+#[derive(Debug)]
+pub struct Deputy {
+    pid: u32,
+    /// The socket connected to the agent.
+    channel: OwnedFd,
+    /// Held while writing frames, so that they do not interleave and so that a dequeued signal is sent before
+    /// any pending reply.
+    sending: Mutex<()>,
+    /// The `signalfd` from which the deputy reads its signals.
+    signals: SignalDescriptor,
+    /// An eventfd incremented before signals or readiness events are dequeued, so that the agent knows that
+    /// some are in flight.
+    announced: OwnedFd,
+    dispositions: Mutex<Dispositions>,
+    handles: Mutex<Handles>,
+    readiness: Readiness,
+    workers: Workers,
+    children: Children,
+    spares: Spares,
+    locks: Mutex<LockFiles>,
+    /// Memory shared with an embedded node, mapped on first use.
+    area: Mutex<Option<Arc<Area>>>,
+    /// Read-locked by workers except while they block in a system call. The write lock thus guarantees that
+    /// no other thread is running deputy code.
+    gate: RwLock<()>,
+    /// Whether the process descends from a raw fork that bypassed libc, leaving libc's thread bookkeeping
+    /// incomplete.
+    raw: bool,
+    /// Job information, set only in the job's first process.
+    root: Option<Root>,
+    closed_stderr: ClosedStderr,
+    /// The job's terminal.
+    terminal: Option<Arc<Terminal>>,
+    /// A directory in which the deputy's own core dump cannot overwrite the guest's.
+    dump_directory: Arc<PathBuf>,
+}
+
+/// The inputs for constructing a deputy.
+#[derive(Debug)]
+pub struct Parts {
+    /// The socket connected to the agent.
+    pub channel: OwnedFd,
+    /// The open files that the guest inherits from home.
+    pub handles: Handles,
+    /// The mask of signals that the process ignores.
+    pub ignored: u64,
+    /// Job information, set only in the job's first process.
+    pub root: Option<Root>,
+    /// The job's terminal with its initial settings.
+    pub terminal: Option<Arc<Terminal>>,
+    /// A directory in which the deputy's own core dump cannot overwrite the guest's.
+    pub dump_directory: Arc<PathBuf>,
+}
+
+impl Deputy {
+    /// Creates a deputy. The process must be single-threaded and have all signals blocked.
+    pub fn new(parts: Parts) -> std::io::Result<Arc<Self>> {
+        Self::build(parts, Dispositions::default(), false)
+    }
+
+    fn build(parts: Parts, mut dispositions: Dispositions, raw: bool) -> std::io::Result<Arc<Self>> {
+        dispositions.add_ignored(parts.ignored);
+        let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK | EventfdFlags::SEMAPHORE;
+        let deputy = Arc::new(Self {
+            pid: std::process::id(),
+            channel: parts.channel,
+            sending: Mutex::new(()),
+            signals: SignalDescriptor::new()?,
+            announced: out_of_the_way(eventfd(0, flags)?),
+            dispositions: Mutex::new(dispositions),
+            handles: Mutex::new(parts.handles),
+            readiness: Readiness::default(),
+            workers: Workers::default(),
+            children: Children::default(),
+            spares: Spares::default(),
+            locks: Mutex::new(LockFiles::default()),
+            area: Mutex::default(),
+            gate: RwLock::new(()),
+            raw,
+            root: parts.root,
+            closed_stderr: ClosedStderr::default(),
+            terminal: parts.terminal,
+            dump_directory: parts.dump_directory,
+        });
+        // The agent needs the eventfd before the first signal. The main loop detects send errors.
+        let announced = Some(deputy.announced.as_fd());
+        let _ = channel::send_control(deputy.channel.as_fd(), 0, &FromDeputy::Announces, announced);
+        Ok(deputy)
+    }
+
+    /// Sends a frame after forwarding pending signals and readiness events. Errors are ignored, because the
+    /// main thread sees the channel close.
+    fn send(&self, kind: Kind, id: u64, parts: &[&[u8]]) {
+        let _sending = lock(&self.sending);
+        let _ = self.forward_news();
+        let _ = channel::send(self.channel.as_fd(), kind, id, parts, None);
+    }
+
+    fn tell(&self, id: u64, message: &FromDeputy) {
+        self.tell_with(id, message, None);
+    }
+
+    fn tell_with(&self, id: u64, message: &FromDeputy, descriptor: Option<&OwnedFd>) {
+        self.tell_made(id, || message, descriptor);
+    }
+
+    /// Builds and sends a message under the send lock, so that no other thread's message can make it stale in
+    /// between.
+    fn tell_made<T: Borrow<FromDeputy>>(
+        &self,
+        id: u64,
+        make: impl FnOnce() -> T,
+        descriptor: Option<&OwnedFd>,
+    ) {
+        let _sending = lock(&self.sending);
+        let _ = self.forward_news();
+        let descriptor = descriptor.map(AsFd::as_fd);
+        let _ = channel::send_control(self.channel.as_fd(), id, make().borrow(), descriptor);
+    }
+
+    /// Forwards pending signals and readiness events, so that a guest that receives data from a process at
+    /// home also observes that process's earlier actions. The caller must hold `sending`.
+    fn forward_news(&self) -> Result<(), ChannelError> {
+        self.forward_signals()?;
+        if !self.readiness.has_news() {
+            return Ok(());
+        }
+        let file = |handle| lock(&self.handles).get(handle).map(|handle| handle.file);
+        self.with_announcement(|| {
+            let mut news = self.readiness.take(file).into_iter();
+            news.try_for_each(|news| channel::send_control(self.channel.as_fd(), 0, &news, None))
+        })
+    }
+
+    /// Forwards pending signals to the agent. The caller must hold `sending`.
+    fn forward_signals(&self) -> Result<(), ChannelError> {
+        if !self.signals.are_there() {
+            return Ok(());
+        }
+        let mut swallowed = false;
+        self.with_announcement(|| {
+            self.signals.take(|info| {
+                if self.is_of_spare(info) {
+                    swallowed = true;
+                    return Ok(());
+                }
+                self.forward(info)
+            })?;
+            self.replace_swallowed(swallowed)
+        })
+    }
+
+    /// Runs `pass_on`, which dequeues and forwards events, while flagging them to the agent as in flight, so
+    /// that later events at home cannot overtake them.
+    fn with_announcement(
+        &self,
+        pass_on: impl FnOnce() -> Result<(), ChannelError>,
+    ) -> Result<(), ChannelError> {
+        rustix::io::write(&self.announced, &1u64.to_ne_bytes())?;
+        pass_on()?;
+        channel::send_control(self.channel.as_fd(), 0, &FromDeputy::Told, None)
+    }
+
+    /// Forwards one signal unless it is a redundant child notification. The caller must hold `sending`.
+    fn forward(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
+        match self.children.is_news(info) {
+            true => self.pass_on(info),
+            false => Ok(()),
+        }
+    }
+
+    fn pass_on(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
+        let message = FromDeputy::Signal(info.to_vec());
+        channel::send_control(self.channel.as_fd(), 0, &message, None)
+    }
+
+    fn log(&self, text: String) {
+        self.tell(0, &FromDeputy::Log(text));
+    }
+
+    /// Sends the reply to a forwarded system call.
+    fn answer_call(&self, id: u64, result: i64, call: &Prepared) {
+        let head = CallReply {
+            result: result.into(),
+        };
+        let mut parts: Vec<&[u8]> = vec![head.as_bytes()];
+        if result >= 0 {
+            parts.extend(call.output());
+        }
+        self.send(Kind::CallReply, id, &parts);
+    }
+
+    /// Replies with `errno` to a system call that was not executed.
+    fn fail_call(&self, id: u64, errno: i32) {
+        let head = CallReply {
+            result: (-i64::from(errno)).into(),
+        };
+        self.send(Kind::CallReply, id, &[head.as_bytes()]);
+    }
+
+    /// Sends the reply to an operation on a handle.
+    fn answer_operation(&self, id: u64, result: Result<i64, i32>, data: &[u8]) {
+        self.answer_operation_with(id, result, data, Known::default());
+    }
+
+    /// Sends the reply to an operation on a handle, including the file's current readiness.
+    fn answer_operation_with(&self, id: u64, result: Result<i64, i32>, data: &[u8], known: Known) {
+        let (result, data) = match result {
+            Ok(value) => (value, data),
+            Err(errno) => (-i64::from(errno), &[][..]),
+        };
+        let head = HandleReply {
+            result: result.into(),
+            ready: known.ready.into(),
+            notes: known.notes.into(),
+            look: known.look.into(),
+        };
+        self.send(Kind::HandleReply, id, &[head.as_bytes(), data]);
+    }
+}

@@ -1,0 +1,112 @@
+//! POSIX record locks. They are owned by processes, so deputies acquire them.
+//!
+//! The kernel releases all of a process's record locks on a file when the process closes any descriptor of
+//! that file. A deputy therefore keeps each descriptor it receives until the guest closes one of its own
+//! descriptors of the file.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::object;
+use afield_home_sys::thread::lock;
+use afield_proto::messages::{FromDeputy, LockRecord, LockRequest};
+
+use crate::Deputy;
+use crate::workers::Worker;
+
+/// The files on which the guest holds or held record locks, keyed by inode id and access mode.
+#[derive(Debug, Default)]
+pub struct LockFiles {
+    files: HashMap<(u64, u32), Arc<OwnedFd>>,
+}
+
+impl LockFiles {
+    /// Closes the descriptors of inode `node`, releasing its locks. Called when the guest closes a descriptor
+    /// of that file.
+    pub fn remove(&mut self, node: u64) {
+        self.files.retain(|&(of, _), _| of != node);
+    }
+
+    /// Returns the access mode and descriptor of each file on which the guest holds or held locks.
+    pub fn open(&self) -> impl Iterator<Item = (u32, &Arc<OwnedFd>)> {
+        self.files.iter().map(|((_, access), file)| (*access, file))
+    }
+
+    /// Applies pairs of former and present inode numbers. Returns the other files: the guest has them as home objects, or not at all.
+    pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
+        let mut unknown = Vec::new();
+        for ((node, access), file) in std::mem::take(&mut self.files) {
+            match nodes.iter().find(|(former, _)| *former == node) {
+                Some(&(_, now)) => unknown.extend(self.files.insert((now, access), file)),
+                None => unknown.push(file),
+            }
+        }
+        unknown
+    }
+}
+
+impl Deputy {
+    /// Acquires, tests or releases a record lock.
+    pub(crate) fn record_lock(self: &Arc<Self>, id: u64, request: LockRequest, file: Option<OwnedFd>) {
+        let key = (request.node, request.access);
+        // A process that migrated from home may hold locks through descriptors it had open there.
+        let is_object = file
+            .as_ref()
+            .is_some_and(|file| lock(&self.handles).has_file(file.as_fd()));
+        let file = {
+            let mut locks = lock(&self.locks);
+            match file {
+                Some(file) => {
+                    // Relocating a descriptor closes its old number, which would release locks acquired
+                    // through another descriptor.
+                    let is_known = locks.files.keys().any(|&(node, _)| node == request.node);
+                    let file = Arc::new(match is_known || is_object {
+                        true => file,
+                        false => super::out_of_the_way(file),
+                    });
+                    if let Some(old) = locks.files.insert(key, Arc::clone(&file)) {
+                        // Should not happen: the agent sends one descriptor per key. Closing the old one
+                        // would release the locks.
+                        std::mem::forget(old);
+                    }
+                    file
+                }
+                None => match locks.files.get(&key) {
+                    Some(file) => Arc::clone(file),
+                    None => return self.tell(id, &FromDeputy::Locked(Err(libc::EBADF))),
+                },
+            }
+        };
+        let mut record = request.record.to_kernel();
+        let command = if request.test {
+            libc::F_GETLK
+        } else {
+            libc::F_SETLK
+        };
+        match object::record_lock(&Flag::default(), file.as_fd(), command, &mut record) {
+            Err(libc::EAGAIN | libc::EACCES) if request.wait => {}
+            outcome => return self.answer_lock(id, outcome, &record),
+        }
+        let work = move |worker: &mut Worker<'_>| {
+            let mut record = request.record.to_kernel();
+            let outcome = loop {
+                let wait = |flag: &Flag| object::record_lock(flag, file.as_fd(), libc::F_SETLKW, &mut record);
+                match worker.wait(wait) {
+                    Err(libc::EINTR) if !worker.cancelled() => {}
+                    outcome => break outcome,
+                }
+            };
+            worker.deputy.answer_lock(id, outcome, &record);
+        };
+        if let Err(errno) = self.employ(id, Box::new(work)) {
+            self.tell(id, &FromDeputy::Locked(Err(errno)));
+        }
+    }
+
+    fn answer_lock(&self, id: u64, outcome: Result<i64, i32>, record: &libc::flock) {
+        let found = outcome.map(|_| LockRecord::from_kernel(record));
+        self.tell(id, &FromDeputy::Locked(found));
+    }
+}

@@ -1,0 +1,376 @@
+//! The main loop of a deputy.
+
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::Arc;
+
+use afield_export::files::rights;
+use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Title};
+use afield_home_sys::stream::{Course, course_of};
+use afield_home_sys::thread::lock;
+use afield_home_sys::{proc, signals};
+use afield_link::frame::{Frame, Kind};
+use afield_link::sys::Area;
+use afield_link::wire;
+use afield_proto::channel::{ChannelError, Incoming, Received};
+use afield_proto::messages::{FromDeputy, ToDeputy};
+use afield_proto::runtime::RuntimeDir;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use crate::mirror::Mirror;
+use crate::restore::Homecoming;
+use crate::{Deputy, terminal};
+
+/// State owned by the deputy's main thread.
+#[derive(Debug)]
+pub struct Lead {
+    pub(crate) incoming: Incoming,
+    title: Option<Title>,
+    pub(crate) mirror: Mirror,
+    /// The state of a migration to home, if one is in progress.
+    homecoming: Homecoming,
+}
+
+/// How the main loop continues after handling a message.
+pub(crate) enum Next {
+    /// Continue as the same deputy.
+    Same,
+    /// Continue as a newly forked child deputy.
+    Child(Arc<Deputy>, Box<Lead>),
+}
+
+impl Lead {
+    /// Creates the main loop's state. `incoming` is the channel's receiver and may already hold data.
+    pub fn new(incoming: Incoming) -> Self {
+        Self {
+            incoming,
+            title: Title::of_this_process(),
+            mirror: Mirror::default(),
+            homecoming: Homecoming::default(),
+        }
+    }
+
+    /// Returns the main loop's state for a forked child.
+    pub(crate) fn of_child(&mut self) -> Self {
+        Self {
+            incoming: Incoming::default(),
+            title: self.title.take(),
+            // The node reports a child's descriptors from scratch, as for a new process.
+            mirror: Mirror::default(),
+            homecoming: Homecoming::default(),
+        }
+    }
+
+    /// Runs the main loop until the guest terminates, which also terminates this process.
+    pub fn serve(mut self, mut deputy: Arc<Deputy>) -> ! {
+        loop {
+            match self.turn(&deputy) {
+                Ok(Next::Same) => {}
+                Ok(Next::Child(child, lead)) => {
+                    // Leak the state copied from the parent: its destructors must not close descriptors here.
+                    std::mem::forget(std::mem::replace(&mut deputy, child));
+                    std::mem::forget(std::mem::replace(&mut self, *lead));
+                }
+                Err(error) => {
+                    let text = self.last_words(&deputy).unwrap_or_else(|| {
+                        let why = match error {
+                            ChannelError::Closed => "the agent died".to_owned(),
+                            error => error.to_string(),
+                        };
+                        let name = deputy.root.as_ref().map_or("job", |root| &root.name);
+                        format!("{why}; {name} ({}) cannot continue", deputy.pid)
+                    });
+                    deputy.give_up(&text);
+                    process::exit(EXIT_OWN_FAILURE.into());
+                }
+            }
+        }
+    }
+
+    /// Returns the agent's stated reason for closing the channel, if any. A send may fail before that message
+    /// has been read.
+    fn last_words(&mut self, deputy: &Deputy) -> Option<String> {
+        loop {
+            while let Ok(Some(frame)) = self.incoming.next_frame() {
+                if let (Kind::Control, Ok(ToDeputy::Gone(text))) = (frame.kind, wire::decode(&frame.payload))
+                {
+                    return Some(text);
+                }
+            }
+            match self.incoming.receive(deputy.channel.as_fd(), false) {
+                Ok(Received::Some) => {}
+                _ => return None,
+            }
+        }
+    }
+
+    /// Runs one iteration of the main loop: handles one frame or polls once.
+    fn turn(&mut self, deputy: &Arc<Deputy>) -> Result<Next, ChannelError> {
+        if let Some(frame) = self.incoming.next_frame()? {
+            return self.handle(deputy, frame);
+        }
+        // If there is no epoll instance yet, use the channel as a placeholder. It is polled anyway.
+        let watched = deputy.readiness.as_fd().unwrap_or(deputy.channel.as_fd());
+        let mut polls = [
+            PollFd::from_borrowed_fd(deputy.channel.as_fd(), PollFlags::IN),
+            PollFd::from_borrowed_fd(deputy.signals.as_fd(), PollFlags::IN),
+            PollFd::from_borrowed_fd(watched, PollFlags::IN),
+        ];
+        let time = deputy
+            .keeps_stderr_for()
+            .and_then(|time| Timespec::try_from(time).ok());
+        match poll(&mut polls, time.as_ref()) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        let [channel, signal, ready] = polls.map(|poll| !poll.revents().is_empty());
+        if signal || ready {
+            let _sending = lock(&deputy.sending);
+            deputy.forward_news()?;
+        }
+        if channel && self.incoming.receive(deputy.channel.as_fd(), false)? == Received::End {
+            return Err(ChannelError::Closed);
+        }
+        Ok(Next::Same)
+    }
+
+    fn handle(&mut self, deputy: &Arc<Deputy>, frame: Frame) -> Result<Next, ChannelError> {
+        match frame.kind {
+            Kind::Call => deputy.begin_call(frame.id, &frame.payload)?,
+            Kind::Handle => deputy.begin_operation(frame.id, frame.payload)?,
+            Kind::Cancel => deputy.cancel(frame.id),
+            Kind::Control => return self.control(deputy, frame.id, wire::decode(&frame.payload)?),
+            _ => deputy.log(format!("frame of kind {:?} to a deputy", frame.kind)),
+        }
+        Ok(Next::Same)
+    }
+
+    fn control(&mut self, deputy: &Arc<Deputy>, id: u64, message: ToDeputy) -> Result<Next, ChannelError> {
+        match message {
+            ToDeputy::Fork { exit_signal, sibling } => {
+                return Ok(deputy.fork(self, id, exit_signal, sibling));
+            }
+            ToDeputy::Prepare => return Ok(deputy.prepare(self, id)),
+            ToDeputy::Activate { pid } => deputy.activate(pid),
+            ToDeputy::EndSpare { pid } => deputy.end_spare(pid),
+            ToDeputy::EndSpares => deputy.end_spares(),
+            ToDeputy::Born { pid } => deputy.children.born(pid),
+            ToDeputy::Unfork { pid } => deputy.unfork(pid),
+            ToDeputy::Exec {
+                name,
+                arguments,
+                capabilities,
+            } => {
+                lock(&deputy.dispositions).reset();
+                if let Some(Err(errno)) = capabilities.map(rights::set_capabilities) {
+                    deputy.log(format!("capabilities of a new program: {errno}"));
+                }
+                self.show(deputy, &name, &arguments);
+            }
+            ToDeputy::Ignores { signal, ignored } => {
+                if let Err(error) = lock(&deputy.dispositions).set_ignored(signal as i32, ignored, 0) {
+                    deputy.log(format!("disposition of signal {signal}: {error}"));
+                }
+            }
+            ToDeputy::Name(name) => show_name(&name),
+            ToDeputy::Title(arguments) => self.show_arguments(deputy, &arguments),
+            ToDeputy::Deserted => {
+                if let Err(error) = signals::tell_of_parents_end() {
+                    deputy.log(format!("parent-death signal: {error}"));
+                }
+            }
+            ToDeputy::Exit { status } => {
+                deputy.end_spares();
+                deputy.die(status)
+            }
+            ToDeputy::Stop { signal, agent } => {
+                signals::allow_tracer(agent);
+                deputy.stop(signal);
+            }
+            ToDeputy::ChildUsage { pid, usage } => deputy.children.ended(pid, usage),
+            ToDeputy::ChildIsHome { pid } => deputy.children.is_home(pid),
+            ToDeputy::Reap { pid } => deputy.reap(pid),
+            ToDeputy::Open {
+                handle,
+                flags,
+                offset,
+                is_open,
+            } => {
+                let file = self.incoming.take_descriptor()?;
+                let flags = (!is_open).then_some(flags);
+                deputy.open(id, handle, (flags, offset), file);
+            }
+            ToDeputy::Directory => {
+                let directory = self.incoming.take_descriptor()?;
+                if let Err(errno) = rustix::process::fchdir(&directory) {
+                    deputy.log(format!("working directory: {errno}"));
+                }
+            }
+            ToDeputy::Area => {
+                let file = self.incoming.take_descriptor()?;
+                let mut area = lock(&deputy.area);
+                // A child has already inherited the mapping.
+                if area.is_none() {
+                    match Area::map(file.as_fd()) {
+                        Ok(mapped) => *area = Some(Arc::new(mapped)),
+                        Err(error) => deputy.log(format!("shared memory: {error}")),
+                    }
+                }
+            }
+            ToDeputy::Lock(request) => {
+                let file = match request.descriptor {
+                    true => Some(self.incoming.take_descriptor()?),
+                    false => None,
+                };
+                deputy.record_lock(id, request, file);
+            }
+            ToDeputy::Share { handle } => {
+                let file = lock(&deputy.handles).get(handle).map(|handle| handle.file);
+                let answer = FromDeputy::Shared(file.as_ref().map(|_| ()).ok_or(libc::EBADF));
+                deputy.tell_with(id, &answer, file.as_deref());
+            }
+            ToDeputy::ReadAhead { handle } => {
+                let object = lock(&deputy.handles).get(handle);
+                // The agent reports events after this sample, and `tell_made` flushes the pending ones. In
+                // the opposite order an edge could be lost between the two.
+                let course = object.as_ref().map(|object| course_of(object.file.as_fd()));
+                let answer = || match &object {
+                    // For writable non-sockets, the deputy remains the only source of readiness events.
+                    Some(object) if object.is_written() => FromDeputy::ReadAhead(Course::default()),
+                    Some(object) => {
+                        deputy.readiness.leave(handle, object.file.as_fd());
+                        FromDeputy::ReadAhead(course.unwrap_or_default())
+                    }
+                    None => FromDeputy::Shared(Err(libc::EBADF)),
+                };
+                deputy.tell_made(id, answer, object.as_ref().map(|object| &*object.file));
+            }
+            ToDeputy::Take { handle } => {
+                let file = self.incoming.take_descriptor()?;
+                let mut handles = lock(&deputy.handles);
+                // The deputy may already have the handle, either by inheritance or because it was the sender.
+                if handles.get(handle).is_none() {
+                    handles.insert(handle, file);
+                } else {
+                    handles.pin(file.into());
+                }
+            }
+            ToDeputy::Unlock { node } => {
+                lock(&deputy.locks).remove(node);
+                deputy.tell(id, &FromDeputy::Unlocked);
+            }
+            ToDeputy::LocksMoved(nodes) => {
+                let unknown = lock(&deputy.locks).renumber(&nodes);
+                for file in unknown {
+                    lock(&deputy.handles).pin(file);
+                }
+            }
+            ToDeputy::Finish => deputy.tell(id, &FromDeputy::Done),
+            ToDeputy::Descriptors(changes) => self.mirror.change(deputy, &changes),
+            ToDeputy::Reached(found) => {
+                let way = match found {
+                    true => Some(self.incoming.take_descriptor()?),
+                    false => None,
+                };
+                self.mirror.reached(deputy, way);
+            }
+            ToDeputy::ReturnFile => self.homecoming.files.push(self.incoming.take_descriptor()?),
+            ToDeputy::Return(luggage) => {
+                let (answer, channel) = match self.homecoming.prepare(deputy, *luggage) {
+                    Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
+                    Err(why) => (Err(why), None),
+                };
+                deputy.tell_with(0, &FromDeputy::Prepared(answer), channel.as_ref());
+            }
+            ToDeputy::Remain => std::mem::take(&mut self.homecoming).end_trial(),
+            ToDeputy::Become => {
+                std::mem::take(&mut self.homecoming).go();
+                process::exit(EXIT_OWN_FAILURE.into());
+            }
+            ToDeputy::Notice(text) => deputy.tell_user(&text),
+            ToDeputy::Contact(text) => terminal::say(&text),
+            ToDeputy::Gone(text) => {
+                deputy.give_up(&text);
+                process::exit(EXIT_OWN_FAILURE.into());
+            }
+            ToDeputy::Begin
+            | ToDeputy::Copying { .. }
+            | ToDeputy::Accepted { .. }
+            | ToDeputy::Refused(_)
+            | ToDeputy::Asks(_)
+            | ToDeputy::Here
+            | ToDeputy::BeginHere { .. }
+            | ToDeputy::BeginBelow { .. }
+            | ToDeputy::Spawned(_) => {
+                deputy.log("a job start message was sent to a deputy".to_owned());
+            }
+        }
+        Ok(Next::Same)
+    }
+
+    /// Sets this process's command name and command line to the guest's.
+    pub fn show(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8]) {
+        self.show_arguments(deputy, arguments);
+        show_name(name);
+    }
+
+    /// Sets the visible command line without locking. The process must be single-threaded.
+    pub(crate) fn show_arguments_alone(&mut self, arguments: &[u8]) {
+        if let Some(title) = &mut self.title {
+            title.show(arguments);
+        }
+    }
+
+    fn show_arguments(&mut self, deputy: &Deputy, arguments: &[u8]) {
+        if let Some(title) = &mut self.title {
+            // No other thread may change the program break in the meantime.
+            deputy.await_starting();
+            let _alone = deputy.gate.write();
+            let _queue = deputy.workers.hold();
+            title.show(arguments);
+        }
+    }
+}
+
+/// Sets the main thread's command name.
+pub(crate) fn show_name(name: &[u8]) {
+    let name = name.split(|&byte| byte == 0).next().unwrap_or_default();
+    let _ = proc::write("self/comm", &name[..name.len().min(15)]);
+}
+
+/// Chroots into `place` if `core_pattern` is an absolute path, so that the deputy's core dump does not
+/// overwrite the guest's. Works only for root.
+fn leave_dump_below(place: &Path) {
+    let pattern = proc::read("sys/kernel/core_pattern").unwrap_or_default();
+    if let Some(name) = pattern.trim_end().strip_prefix('/')
+        && let Some(directory) = Path::new(name).parent()
+        && std::fs::create_dir_all(place.join(directory)).is_ok()
+    {
+        let _ = rustix::process::chroot(place);
+    }
+}
+
+impl Deputy {
+    /// Terminates the deputy with the guest's wait status.
+    fn die(&self, status: i32) -> ! {
+        // The deputy's core dump could overwrite the guest's, so redirect it. The agent deletes it.
+        if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) {
+            let place = RuntimeDir::at(&**self.dump_directory).dump_of(self.pid);
+            let _ = std::fs::create_dir(&place);
+            let _ = std::env::set_current_dir(&place);
+            leave_dump_below(&place);
+        }
+        process::die(status)
+    }
+
+    /// Stops the deputy with the guest's stop signal, and notifies the agent when it continues.
+    fn stop(&self, signal: u32) {
+        let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
+        if let Some(&signal) = stops.iter().find(|&&stop| stop as u32 == signal) {
+            let ignored = lock(&self.dispositions).ignores(signal);
+            process::stop(signal, ignored);
+        }
+        self.tell(0, &FromDeputy::Released);
+    }
+}

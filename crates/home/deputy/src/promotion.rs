@@ -1,0 +1,93 @@
+//! Promotion of node-local objects to home: recreates pipes, socket pairs, eventfds and memfds, and
+//! equivalents of a guest's timerfds and signalfds.
+//!
+//! Promotion is needed when a guest passes such an object to a process at home. The number of objects is
+//! bounded by the deputy's descriptor limit, and their contents by the frame size.
+
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use afield_home_sys::proc;
+use afield_home_sys::thread::lock;
+use afield_link::promotion::{Kind, Making, Watched};
+use afield_link::recreate::{self, Made, set_flags};
+use afield_link::wire::{self, HandleHeader, WireError};
+use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::fs::{Mode, OFlags, SealFlags, SeekFrom};
+use rustix::io::Errno;
+
+use crate::Deputy;
+use crate::handles::Sort;
+use crate::operations::Operation;
+
+impl Deputy {
+    /// Creates the object described by `payload` and registers its ends as handles.
+    pub(crate) fn make(&self, payload: &[u8]) -> Result<Result<i64, i32>, WireError> {
+        let (_, data) = wire::split::<HandleHeader>(payload, "operation")?;
+        let (making, contents) = wire::split::<Making>(data, "making")?;
+        let ends = making.ends.map(|end| end.get());
+        let sound = ends.iter().all(|&end| end == 0 || self.may_become(end)) && ends[0] != ends[1];
+        let made = match sound {
+            true => match recreate::make(making, contents)? {
+                Some(made) => made,
+                None => self.watches(making, &wire::decode::<Vec<_>>(contents)?),
+            },
+            false => Err(Errno::INVAL),
+        };
+        let made = match made {
+            Ok(made) => made,
+            Err(errno) => return Ok(Err(errno.raw_os_error())),
+        };
+        let mut handles = lock(&self.handles);
+        for (end, file) in ends.into_iter().zip(made) {
+            match file {
+                Some(file) if making.kind.get() == Kind::Memory as u32 => handles.insert_own(end, file),
+                Some(file) => handles.insert(end, file),
+                None => {}
+            }
+        }
+        Ok(Ok(0))
+    }
+
+    /// Creates an `epoll` instance that watches the given handles.
+    fn watches(&self, making: &Making, watched: &[Watched]) -> Result<Made, Errno> {
+        let instance = epoll::create(CreateFlags::CLOEXEC)?;
+        for watched in watched {
+            let object = lock(&self.handles).get(watched.handle).ok_or(Errno::BADF)?;
+            let events = EventFlags::from_bits_retain(watched.events);
+            epoll::add(&instance, &*object.file, EventData::new_u64(watched.data), events)?;
+        }
+        set_flags(&instance, making.flags[0].get())?;
+        Ok([Some(instance), None])
+    }
+
+    /// Applies the mode and seals of the guest's memfd to its copy at home, completing the promotion.
+    pub(crate) fn seal(&self, operation: &Operation, flags: u32) -> Result<i64, i32> {
+        if !operation.is_own(Sort::Regular) {
+            return Err(libc::EINVAL);
+        }
+        let seals = SealFlags::from_bits_retain(operation.argument as u32);
+        let mode = Mode::from_raw_mode((operation.argument >> 32) as u32 & 0o7777);
+        let file = sealed(operation, seals, mode, OFlags::from_bits_retain(flags));
+        let file = file.map_err(Errno::raw_os_error)?;
+        lock(&self.handles).replace(operation.number(), file);
+        Ok(0)
+    }
+}
+
+fn sealed(operation: &Operation, seals: SealFlags, mode: Mode, flags: OFlags) -> Result<OwnedFd, Errno> {
+    let file = operation.file();
+    let access = flags & OFlags::from_bits_retain(libc::O_ACCMODE as u32);
+    // Reopen first, since the new mode may forbid it.
+    let (directory, path) = proc::place(&format!("self/fd/{}", file.as_raw_fd()));
+    let again = rustix::fs::openat(directory, &*path, access | OFlags::CLOEXEC, Mode::empty())?;
+    rustix::fs::fchmod(file, mode)?;
+    rustix::fs::fcntl_add_seals(file, seals)?;
+    if rustix::fs::fcntl_get_seals(file)? != seals {
+        return Err(Errno::OPNOTSUPP);
+    }
+    rustix::fs::fcntl_setfl(&again, flags & (OFlags::APPEND | OFlags::NONBLOCK))?;
+    if let Ok(offset) = u64::try_from(operation.offset()) {
+        rustix::fs::seek(&again, SeekFrom::Start(offset))?;
+    }
+    Ok(again)
+}

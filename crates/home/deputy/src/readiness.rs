@@ -1,0 +1,292 @@
+//! Pushes the readiness of the deputy's open files to the node, so that polling needs no round trip.
+//!
+//! Tracking starts when the guest first polls a file. From then on every reply to an operation on the file
+//! includes its readiness, and the events that are not ready are watched:
+//! [`FromDeputy::Ready`](afield_proto::messages::FromDeputy::Ready) is sent when one occurs. The node's view thus
+//! stays current. This applies only to files that guests opened themselves. For other files, another process
+//! at home may consume the input, so the node queries them on every poll.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Mutex, OnceLock};
+
+use afield_home_sys::stream::{ready_for, watched_events};
+use afield_home_sys::thread::lock;
+use afield_link::wire::{NODE_HANDLE, reply_flags};
+use afield_proto::messages::FromDeputy;
+use rustix::event::{PollFlags, Timespec, epoll};
+
+use crate::out_of_the_way;
+
+/// Maximum number of files watched for one guest. Further files are queried on every poll and get no wakeups;
+/// no realistic program waits on so many descriptors.
+const WATCHED_MAX: usize = 1 << 20;
+
+const EVENTS: usize = 64;
+
+/// Tracks the readiness of the files that the guest polls.
+#[derive(Debug, Default)]
+pub struct Readiness {
+    /// The epoll instance, created on the first poll because most guests never poll a file at home.
+    epoll: OnceLock<OwnedFd>,
+    watched: Mutex<Watched>,
+    /// Handles whose readiness the agent watches instead of the deputy.
+    left: Mutex<HashSet<u64>>,
+}
+
+/// The set of watched files. Its lock is held while readiness is sampled, so that samples are ordered.
+#[derive(Debug, Default)]
+struct Watched {
+    objects: HashMap<u64, Watch>,
+    looks: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Watch {
+    /// The events that trigger a notification.
+    armed: PollFlags,
+    /// Whether the watch is edge-triggered, reporting every occurrence of every event.
+    edge: bool,
+}
+
+/// A sample of a file's readiness, as reported to the node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Known {
+    /// The ready events, as `POLL*` bits.
+    pub ready: u32,
+    /// [`reply_flags::READY`] if the sample is valid, otherwise 0.
+    pub notes: u32,
+    /// The sample's sequence number.
+    pub look: u32,
+}
+
+fn broken() -> PollFlags {
+    PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL
+}
+
+impl Readiness {
+    /// Returns the epoll descriptor, if created. It is readable when events are pending.
+    pub fn as_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.epoll.get().map(AsFd::as_fd)
+    }
+
+    /// Creates the epoll instance before the guest's first poll. Returns `None` if it already exists.
+    pub fn begin(&self) -> io::Result<Option<&OwnedFd>> {
+        if self.epoll.get().is_some() {
+            return Ok(None);
+        }
+        let made = out_of_the_way(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        Ok(Some(self.epoll.get_or_init(|| made)))
+    }
+
+    /// Returns whether readiness events are pending.
+    pub fn has_news(&self) -> bool {
+        self.as_fd()
+            .is_some_and(|epoll| !ready_for(epoll, PollFlags::IN).is_empty())
+    }
+
+    /// Polls `file` for the guest. With `notify`, arms a notification for those `events` that are not ready.
+    /// With `edge`, reports all events from now on.
+    pub fn ask(
+        &self,
+        handle: u64,
+        file: BorrowedFd<'_>,
+        events: PollFlags,
+        notify: bool,
+        edge: bool,
+    ) -> (PollFlags, Known) {
+        if edge {
+            self.arm(&mut lock(&self.watched), handle, file, watched_events(), true);
+        }
+        if !self.is_told(handle) {
+            let ready = ready_for(file, events);
+            if notify && !ready.intersects(events | broken()) {
+                self.arm(&mut lock(&self.watched), handle, file, events, false);
+            }
+            return (ready, Known::default());
+        }
+        let mut watched = lock(&self.watched);
+        let ready = ready_for(file, events | watched_events());
+        let known = if notify || watched.objects.contains_key(&handle) {
+            self.settle(&mut watched, handle, file, ready)
+        } else {
+            Known::default()
+        };
+        (ready, known)
+    }
+
+    /// Returns the readiness sample to include in the reply to an operation on `handle`.
+    pub fn after(&self, handle: u64, file: BorrowedFd<'_>) -> Known {
+        if !self.is_told(handle) {
+            return Known::default();
+        }
+        let mut watched = lock(&self.watched);
+        if !watched.objects.contains_key(&handle) {
+            return Known::default();
+        }
+        let ready = ready_for(file, watched_events());
+        self.settle(&mut watched, handle, file, ready)
+    }
+
+    /// Arms the events missing from `ready` and returns the numbered sample. Events that occurred since
+    /// sampling fire immediately.
+    fn settle(&self, watched: &mut Watched, handle: u64, file: BorrowedFd<'_>, ready: PollFlags) -> Known {
+        // A broken connection would report events endlessly.
+        if ready.intersects(broken()) || !self.arm(watched, handle, file, watched_events() - ready, false) {
+            return Known::default();
+        }
+        watched.looks = watched.looks.wrapping_add(1);
+        Known {
+            ready: u32::from(ready.bits()),
+            notes: reply_flags::READY,
+            look: watched.looks,
+        }
+    }
+
+    /// Adds `events` to the watch on `file`. Returns whether they will all be reported.
+    fn arm(
+        &self,
+        watched: &mut Watched,
+        handle: u64,
+        file: BorrowedFd<'_>,
+        events: PollFlags,
+        edge: bool,
+    ) -> bool {
+        let Some(epoll) = self.epoll.get() else {
+            return false;
+        };
+        let watched = &mut watched.objects;
+        let data = epoll::EventData::new_u64(handle);
+        match watched.get_mut(&handle) {
+            Some(watch) if watch.edge => true,
+            Some(watch) => {
+                let armed = watch.armed | events;
+                if armed == watch.armed && !edge {
+                    return true;
+                }
+                if epoll::modify(epoll, file, data, flags(armed, edge)).is_err() {
+                    return false;
+                }
+                *watch = Watch { armed, edge };
+                true
+            }
+            None => {
+                if watched.len() >= WATCHED_MAX || epoll::add(epoll, file, data, flags(events, edge)).is_err()
+                {
+                    return false;
+                }
+                watched.insert(handle, Watch { armed: events, edge });
+                true
+            }
+        }
+    }
+
+    /// Returns whether the deputy pushes the readiness of `handle` to the node unsolicited.
+    fn is_told(&self, handle: u64) -> bool {
+        handle & NODE_HANDLE != 0 && !lock(&self.left).contains(&handle)
+    }
+
+    /// Returns the handles that the agent watches, for a child deputy to inherit.
+    pub fn left(&self) -> HashSet<u64> {
+        lock(&self.left).clone()
+    }
+
+    /// Installs the parent's set of agent-watched handles in a child deputy.
+    pub fn inherit(&self, left: HashSet<u64>) {
+        *lock(&self.left) = left;
+    }
+
+    /// Delegates watching a connection to the agent. The deputy then reports only explicitly requested
+    /// events.
+    pub fn leave(&self, handle: u64, file: BorrowedFd<'_>) {
+        self.forget(handle, file);
+        lock(&self.left).insert(handle);
+    }
+
+    /// Stops watching a handle that is being closed.
+    pub fn forget(&self, handle: u64, file: BorrowedFd<'_>) {
+        lock(&self.left).remove(&handle);
+        if lock(&self.watched).objects.remove(&handle).is_some()
+            && let Some(epoll) = self.epoll.get()
+        {
+            // Closing alone does not remove the epoll entry while others share the open file description.
+            let _ = epoll::delete(epoll, file);
+        }
+    }
+
+    /// Moves a handle's watch to a new descriptor, since epoll entries are keyed by descriptor number.
+    pub fn moved(&self, handle: u64, from: BorrowedFd<'_>, to: BorrowedFd<'_>) {
+        let watched = lock(&self.watched);
+        if let (Some(epoll), Some(watch)) = (self.epoll.get(), watched.objects.get(&handle)) {
+            let data = epoll::EventData::new_u64(handle);
+            // On failure the old entry continues to report events.
+            if epoll::add(epoll, to, data, flags(watch.armed, watch.edge)).is_ok() {
+                let _ = epoll::delete(epoll, from);
+            }
+        }
+    }
+
+    /// Drains pending events and returns the notifications to send. `file` maps a handle to its descriptor.
+    pub fn take(&self, file: impl Fn(u64) -> Option<std::sync::Arc<OwnedFd>>) -> Vec<FromDeputy> {
+        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        let Some(epoll) = self.epoll.get() else {
+            return Vec::new();
+        };
+        let Ok((events, _)) = epoll::wait(epoll, &mut events[..], Some(&now)) else {
+            return Vec::new();
+        };
+        let mut told = Vec::with_capacity(events.len());
+        for event in events.iter() {
+            let handle = event.data.u64();
+            let Some(file) = file(handle) else {
+                continue;
+            };
+            let mut watched = lock(&self.watched);
+            let Watched { objects, looks } = &mut *watched;
+            let Some(watch) = objects.get_mut(&handle) else {
+                continue;
+            };
+            // Sample again: an operation may already have consumed the input and reported that.
+            let known = self.is_told(handle);
+            let asked = if known { watched_events() } else { watch.armed };
+            let ready = ready_for(file.as_fd(), asked);
+            let news = ready.intersects(watch.armed | broken());
+            if !watch.edge {
+                watch.armed = match (ready.intersects(broken()), known) {
+                    (true, _) => PollFlags::empty(),
+                    (false, true) => watched_events() - ready,
+                    (false, false) => watch.armed - ready,
+                };
+                // The watch is one-shot, so re-arm the events that are still missing.
+                if !watch.armed.is_empty() {
+                    let data = epoll::EventData::new_u64(handle);
+                    let _ = epoll::modify(epoll, &*file, data, flags(watch.armed, false));
+                }
+            }
+            if news {
+                *looks = looks.wrapping_add(1);
+                told.push(FromDeputy::Ready {
+                    handle,
+                    events: u32::from(ready.bits()),
+                    look: *looks,
+                });
+            }
+        }
+        told
+    }
+}
+
+fn flags(events: PollFlags, edge: bool) -> epoll::EventFlags {
+    let mode = if edge {
+        epoll::EventFlags::ET
+    } else {
+        epoll::EventFlags::ONESHOT
+    };
+    epoll::EventFlags::from_bits_retain(u32::from(events.bits())) | mode
+}

@@ -1,0 +1,454 @@
+//! A guest comes home: its deputy becomes the program again, in place.
+//!
+//! The agent has all of the guest by then. It says what the program has open ([`Luggage`]); the deputy opens what it does not have yet, and answers. Until then nothing has changed,
+//! and it can go on as a deputy. When it is told to go, it puts each file under the program's number for it and executes the program; the agent, which traces it from then on, puts the
+//! guest's memory in place of the new one (`agent::migration`).
+//!
+//! There is no way back from that, so a child does it first, as a trial: what the kernel refuses to the child is a reason for the guest to stay where it is.
+
+use std::cmp::Ordering;
+use std::ffi::CString;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_abi::syscalls::HOME_LIMITS;
+use afield_home_sys::process::{self, Forked};
+use afield_home_sys::signals;
+use afield_home_sys::thread::lock;
+use afield_image::Credentials;
+use afield_link::open_files;
+use afield_link::recreate::{self, OwnObjects};
+use afield_link::wire::{Descriptor, Inherited, plain_error};
+use afield_proto::messages::Luggage;
+use rustix::event::epoll::{self, CreateFlags};
+use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
+use rustix::io::Errno;
+
+use crate::Deputy;
+
+/// Returns the first descriptor number to use for mapped files: above all `descriptors`, and at least 3.
+pub fn first_mapped(descriptors: &[Descriptor]) -> u32 {
+    let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
+    highest.map_or(3, |number| number.saturating_add(1).max(3))
+}
+
+/// The state of a migration to home, owned by the deputy's main thread.
+#[derive(Debug, Default)]
+pub(crate) struct Homecoming {
+    /// Files received from the agent in advance through `ToDeputy::ReturnFile`.
+    pub(crate) files: Vec<OwnedFd>,
+    prepared: Option<Prepared>,
+    /// The pid of the child that does the trial run.
+    trial: Option<u32>,
+}
+
+impl Homecoming {
+    /// Opens everything, and makes a child for the trial. It is ready when it has written its pid to the channel that is returned, becomes the program when it reads a byte, and writes an errno if that
+    /// fails. An error says what cannot be had.
+    pub(crate) fn prepare(
+        &mut self,
+        deputy: &Deputy,
+        luggage: Luggage,
+    ) -> Result<(Credentials, OwnedFd), String> {
+        let credentials = Credentials::own().map_err(|error| error.to_string())?;
+        credentials.check().map_err(|refusal| refusal.to_string())?;
+        let files = std::mem::take(&mut self.files);
+        let prepared = self.prepared.insert(Prepared::new(deputy, luggage, &files)?);
+        let failed = |error: std::io::Error| format!("creating a trial process: {error}");
+        let (agents, childs) = UnixStream::pair().map_err(failed)?;
+        let childs = rustix::io::fcntl_dupfd_cloexec(&childs, prepared.base);
+        let childs = childs.map_err(|errno| failed(errno.into()))?;
+        let parent = std::process::id();
+        let forked = {
+            deputy.await_starting();
+            let alone = (deputy.gate.write(), deputy.workers.hold());
+            let forked = process::fork_raw(0, false);
+            if let Ok(Forked::Child) = forked {
+                // These lock guards belong to the parent.
+                std::mem::forget(alone);
+            }
+            forked
+        };
+        match forked.map_err(|errno| failed(std::io::Error::from_raw_os_error(errno)))? {
+            Forked::Parent(pid) => {
+                self.trial = Some(pid);
+                // The agent attaches to this process before it orders the exec.
+                signals::allow_tracer(prepared.luggage.agent);
+                Ok((credentials, agents.into()))
+            }
+            Forked::Child => {
+                drop(agents);
+                exit_with(parent);
+                // `execve` sets a process's exit signal to `SIGCHLD`, which the program must not receive. So the
+                // trial is a grandchild, and this process exits without a signal.
+                let parent = std::process::id();
+                match process::fork_raw(0, false) {
+                    Ok(Forked::Child) => exit_with(parent),
+                    Ok(Forked::Parent(trial)) => {
+                        process::close_all_but(&[]);
+                        process::reap(trial);
+                        process::exit(0)
+                    }
+                    Err(_) => process::exit(0),
+                }
+                signals::allow_tracer(prepared.luggage.agent);
+                let is_wanted = rustix::io::write(&childs, &std::process::id().to_ne_bytes()).is_ok()
+                    && rustix::io::read(&childs, &mut [0]) == Ok(1);
+                if is_wanted {
+                    let errno = prepared.go(Some(&childs));
+                    let _ = rustix::io::write(&childs, &errno.to_ne_bytes());
+                }
+                process::exit(0)
+            }
+        }
+    }
+
+    /// Kills and reaps the trial child, if any.
+    pub(crate) fn end_trial(self) {
+        if let Some(child) = self.trial {
+            // It exits when it has reaped the trial, which would otherwise become an orphan.
+            process::await_end(child, Duration::from_secs(1));
+            process::kill_and_reap(child);
+        }
+    }
+
+    /// Executes the guest's program. Returns only on failure, after which the deputy is unusable.
+    pub(crate) fn go(mut self) {
+        let prepared = self.prepared.take();
+        self.end_trial();
+        if let Some(prepared) = prepared {
+            prepared.go(None);
+        }
+    }
+}
+
+/// Ends the calling process when its parent exits, or now if it already has.
+fn exit_with(parent: u32) {
+    process::end_with_parent(libc::SIGKILL);
+    if std::os::unix::process::parent_id() != parent {
+        process::exit(0);
+    }
+}
+
+/// The resources that a deputy has acquired in order to execute the guest's program.
+#[derive(Debug)]
+struct Prepared {
+    luggage: Luggage,
+    /// Open files, each with its target descriptor number.
+    opened: Vec<(RawFd, OwnedFd)>,
+    /// Record-locked files, each with its target descriptor number. The original descriptors stay open
+    /// alongside the program's.
+    locked: Vec<(RawFd, Arc<OwnedFd>)>,
+    /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
+    pinned: Vec<Arc<OwnedFd>>,
+    /// Further descriptors of locked files, each with an `O_PATH` descriptor of its file. They are opened last and in
+    /// place, since moving or closing one would drop the locks.
+    late: Vec<(RawFd, Inherited, OwnedFd)>,
+    program: CString,
+    /// A descriptor number above all target numbers, including those of mapped files.
+    base: RawFd,
+}
+
+const KEPT: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK) as u32;
+
+impl Prepared {
+    fn new(deputy: &Deputy, luggage: Luggage, files: &[OwnedFd]) -> Result<Self, String> {
+        let first = first_mapped(&luggage.descriptors);
+        let base = first as usize + luggage.mapped.len();
+        let base = RawFd::try_from(base).map_err(|_| "it has too many descriptors")?;
+        let mut pinned: Vec<_> = lock(&deputy.handles).regular_files().cloned().collect();
+        pinned.extend(lock(&deputy.locks).open().map(|(_, file)| Arc::clone(file)));
+        pinned.retain(|file| {
+            rustix::fs::fstat(file).is_ok_and(|status| luggage.locked.contains(&status.st_ino))
+        });
+        let mut prepared = Self {
+            opened: Vec::with_capacity(luggage.descriptors.len() + luggage.mapped.len()),
+            program: CString::new(format!("/proc/self/fd/{}", first + luggage.program)).unwrap_or_default(),
+            luggage,
+            locked: Vec::new(),
+            late: Vec::new(),
+            pinned,
+            base,
+        };
+        let mut own = OwnObjects::default();
+        let mapped = (first..).zip(&prepared.luggage.mapped);
+        let mapped = mapped.map(|(number, object)| (number, object, "its mapped files"));
+        let open = prepared.luggage.descriptors.iter();
+        let open = open.map(|descriptor| (descriptor.number, &descriptor.object, "a descriptor"));
+        let all = open.chain(mapped);
+        for (number, object, what) in all.clone() {
+            let number = number as RawFd;
+            if let Some(file) = prepared.find_locked(deputy, object, files, number < first as RawFd) {
+                prepared.locked.push((number, file));
+                continue;
+            }
+            let failed = |errno: Errno| format!("{what} ({number}): {}", plain_error(errno.raw_os_error()));
+            if let Some(path) = prepared.locked_path(object, files) {
+                let path = rustix::io::fcntl_dupfd_cloexec(path, base).map_err(failed)?;
+                prepared.late.push((number, object.clone(), path));
+                continue;
+            }
+            let file = match object {
+                Inherited::Same { number: other } => {
+                    let found = prepared
+                        .opened
+                        .iter()
+                        .find(|(known, _)| *known == *other as RawFd);
+                    let (_, file) = found.ok_or_else(|| failed(Errno::BADF))?;
+                    rustix::io::fcntl_dupfd_cloexec(file, base)
+                }
+                Inherited::Own { object, end, making } => own
+                    .take(*object, *end, making)
+                    .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
+                    .and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base)),
+                Inherited::Handle { handle, .. } => {
+                    let object = lock(&deputy.handles).get(*handle);
+                    let object = object.ok_or_else(|| failed(Errno::BADF))?;
+                    rustix::io::fcntl_dupfd_cloexec(&*object.file, base)
+                }
+                object => {
+                    open_file(object, files).and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base))
+                }
+            };
+            prepared.opened.push((number, file.map_err(failed)?));
+        }
+        let numbers: Vec<RawFd> = all.map(|(number, ..)| number as RawFd).collect();
+        // A file may already be at one of its target numbers and have further ones.
+        let is_in_place = |file: &Arc<OwnedFd>| {
+            let mut locked = prepared.locked.iter();
+            locked.any(|(number, other)| {
+                *number == file.as_raw_fd() && process::same_open_file(other.as_raw_fd(), *number)
+            })
+        };
+        let is_in_the_way = |file: &Arc<OwnedFd>| numbers.contains(&file.as_raw_fd()) && !is_in_place(file);
+        match prepared.pinned.iter().any(is_in_the_way) {
+            true => Err(
+                "it has locked a file that it has open several times, or has locks and too many descriptors"
+                    .to_owned(),
+            ),
+            false => Ok(prepared),
+        }
+    }
+
+    /// The `O_PATH` descriptor of an object's file, if the process has record locks on that.
+    fn locked_path<'a>(&'a self, object: &Inherited, files: &'a [OwnedFd]) -> Option<&'a OwnedFd> {
+        match *object {
+            Inherited::Same { number } => {
+                let original = self.late.iter().find(|(other, ..)| *other == number as RawFd);
+                original.map(|(.., path)| path)
+            }
+            Inherited::File { node, .. } => files.get(node as usize).filter(|path| {
+                rustix::fs::fstat(path).is_ok_and(|status| self.luggage.locked.contains(&status.st_ino))
+            }),
+            _ => None,
+        }
+    }
+
+    fn open_late(&self) -> Result<(), Errno> {
+        let mut padding = Vec::new();
+        for (number, object, path) in &self.late {
+            // A new descriptor gets the lowest free number.
+            loop {
+                let next = rustix::io::fcntl_dupfd_cloexec(path, 0)?;
+                match next.as_raw_fd().cmp(number) {
+                    Ordering::Less => padding.push(next),
+                    Ordering::Equal => break,
+                    Ordering::Greater => return Err(Errno::BADF),
+                }
+            }
+            let file = match *object {
+                Inherited::File { flags, offset, .. } => reopen(path, flags, offset)?,
+                Inherited::Same { number } => rustix::io::dup(process::borrow(number as RawFd))?,
+                _ => return Err(Errno::INVAL),
+            };
+            process::keep(&file);
+            std::mem::forget(file);
+        }
+        Ok(())
+    }
+
+    /// Returns the deputy's existing descriptor for `object` if the file has record locks. `is_open` means
+    /// that the program has the file open, not just mapped.
+    fn find_locked(
+        &self,
+        deputy: &Deputy,
+        object: &Inherited,
+        files: &[OwnedFd],
+        is_open: bool,
+    ) -> Option<Arc<OwnedFd>> {
+        if self.luggage.locked.is_empty() {
+            return None;
+        }
+        let identity = |file: &OwnedFd| {
+            let status = rustix::fs::fstat(file).ok()?;
+            self.luggage
+                .locked
+                .contains(&status.st_ino)
+                .then_some((status.st_dev, status.st_ino))
+        };
+        match object {
+            Inherited::Same { number } => {
+                let mut known = self.locked.iter();
+                let known = known.find(|(other, _)| *other == *number as RawFd);
+                known.map(|(_, file)| Arc::clone(file))
+            }
+            Inherited::Handle { handle, .. } => {
+                let object = lock(&deputy.handles).get(*handle);
+                object
+                    .map(|object| object.file)
+                    .filter(|file| identity(file).is_some())
+            }
+            Inherited::File {
+                node, flags, offset, ..
+            } => {
+                let way = usize::try_from(*node).ok().and_then(|index| files.get(index));
+                let wanted = way.and_then(identity)?;
+                let access = flags & libc::O_ACCMODE as u32;
+                let fits = |has: u32| has == access || !is_open && has == libc::O_RDWR as u32;
+                let locks = lock(&deputy.locks);
+                // A mapped file may be held through a handle that is among the program's open descriptors.
+                let objects = self.locked.iter().filter(|_| !is_open);
+                let objects = objects.map(|(_, file)| (access_of(file), file));
+                let mut known = locks
+                    .open()
+                    .chain(objects)
+                    .filter(|(_, file)| identity(file) == Some(wanted));
+                let known = known
+                    .find(|(has, _)| fits(*has))
+                    .map(|(_, file)| Arc::clone(file));
+                let is_taken = |file: &Arc<OwnedFd>| {
+                    is_open && self.locked.iter().any(|(_, other)| Arc::ptr_eq(other, file))
+                };
+                let file = known.filter(|file| !is_taken(file))?;
+                if is_open {
+                    let _ = rustix::fs::seek(&file, SeekFrom::Start((*offset).max(0) as u64));
+                }
+                Some(file)
+            }
+            _ => None,
+        }
+    }
+
+    /// Executes the program, returning the errno on failure. `own` stays open until the exec.
+    fn go(&self, own: Option<&OwnedFd>) -> i32 {
+        let luggage = &self.luggage;
+        let opened = self.opened.iter().map(|(_, file)| file);
+        let mut keep: Vec<RawFd> = opened.chain(own).map(AsRawFd::as_raw_fd).collect();
+        keep.extend(self.pinned.iter().map(AsRawFd::as_raw_fd));
+        keep.extend(self.late.iter().map(|(.., path)| path.as_raw_fd()));
+        keep.sort_unstable();
+        process::close_all_but(&keep);
+        // The originals are close-on-exec.
+        for (number, file) in &self.opened {
+            process::place(file, *number);
+        }
+        for file in &self.pinned {
+            process::keep(file);
+        }
+        for (number, file) in &self.locked {
+            if self.pinned.iter().all(|pinned| pinned.as_raw_fd() != *number) {
+                process::place(file, *number);
+            }
+        }
+        if let Err(errno) = self.open_late() {
+            return errno.raw_os_error();
+        }
+        // The trial shares its open files with the deputy. It fills the new epoll instances for both, and changes nothing else.
+        let is_trial = own.is_some();
+        let borrow = |number: u32| process::borrow(number as RawFd);
+        for Descriptor { number, object } in &luggage.descriptors {
+            match object {
+                Inherited::Watches { watched, .. } if is_trial => {
+                    if let Err(errno) = open_files::register(borrow(*number), watched, borrow) {
+                        return errno.raw_os_error();
+                    }
+                }
+                Inherited::Handle { flags, .. } | Inherited::File { flags, .. } if !is_trial => {
+                    // `O_PATH` descriptors have no status flags.
+                    let _ = restore_flags(borrow(*number), *flags);
+                }
+                _ => {}
+            }
+        }
+        process::set_umask(luggage.umask);
+        for (resource, &limit) in (0..).zip(&luggage.limits) {
+            // The deputy's own values of `HOME_LIMITS` already apply.
+            if !HOME_LIMITS.contains(&resource) {
+                process::lower_limit(resource, limit);
+            }
+        }
+        let name = CString::new(luggage.name.as_slice()).unwrap_or_default();
+        process::execute(&self.program, &[name], &[])
+    }
+}
+
+/// Gives an open file the status flags that the guest's node has kept.
+fn restore_flags(file: BorrowedFd<'_>, of_guest: u32) -> Result<(), Errno> {
+    let nodes = OFlags::NONBLOCK | OFlags::APPEND;
+    let flags = (rustix::fs::fcntl_getfl(file)? - nodes) | (OFlags::from_bits_retain(of_guest) & nodes);
+    // `si_fd` is the descriptor through which `O_ASYNC` was switched on.
+    if flags.contains(OFlags::ASYNC) {
+        rustix::fs::fcntl_setfl(file, flags - OFlags::ASYNC)?;
+    }
+    rustix::fs::fcntl_setfl(file, flags)
+}
+
+/// Returns the access mode (`O_ACCMODE` bits) of `file`.
+fn access_of(file: &OwnedFd) -> u32 {
+    let flags = rustix::fs::fcntl_getfl(file).map_or(0, |flags| flags.bits());
+    flags & libc::O_ACCMODE as u32
+}
+
+/// Opens the file of an `O_PATH` descriptor.
+fn reopen(path: &OwnedFd, flags: u32, offset: i64) -> Result<OwnedFd, Errno> {
+    let way = format!("/proc/self/fd/{}", path.as_raw_fd());
+    let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
+    let how = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOCTTY;
+    let file = rustix::fs::open(way, how, Mode::empty())?;
+    recreate::set_hints(&file, flags);
+    if offset > 0 {
+        rustix::fs::seek(&file, SeekFrom::Start(offset as u64))?;
+    }
+    Ok(file)
+}
+
+fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
+    match object {
+        Inherited::File {
+            node, flags, offset, ..
+        } => {
+            let way = usize::try_from(*node).ok().and_then(|index| files.get(index));
+            reopen(way.ok_or(Errno::BADF)?, *flags, *offset)
+        }
+        // The agent has opened it for the group, and `number` is its place among `files`.
+        Inherited::Borrowed { number, .. } => {
+            rustix::io::fcntl_dupfd_cloexec(files.get(*number as usize).ok_or(Errno::BADF)?, 0)
+        }
+        Inherited::Device { name, flags } => {
+            let flags = OFlags::from_bits_retain(flags & KEPT) | OFlags::CLOEXEC;
+            rustix::fs::openat(CWD, format!("/dev/{name}"), flags, Mode::empty())
+        }
+        Inherited::Path { path, flags, offset } => {
+            let kept = KEPT | (libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW) as u32;
+            let flags = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC;
+            let file = rustix::fs::openat(CWD, path.as_slice(), flags, Mode::empty())?;
+            if *offset > 0 {
+                rustix::fs::seek(&file, SeekFrom::Start(*offset as u64))?;
+            }
+            Ok(file)
+        }
+        Inherited::Proc => rustix::fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()),
+        Inherited::Watches { flags, .. } => {
+            let epoll = epoll::create(CreateFlags::CLOEXEC)?;
+            recreate::set_flags(&epoll, *flags)?;
+            Ok(epoll)
+        }
+        Inherited::Handle { .. }
+        | Inherited::Same { .. }
+        | Inherited::Own { .. }
+        | Inherited::Channel
+        | Inherited::Memory { .. } => Err(Errno::INVAL),
+    }
+}

@@ -1,0 +1,228 @@
+//! Translates the descriptors of a process at home into those its guest inherits. Used both when this process
+//! starts a job and when another process is migrated.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+
+use afield_home_sys::process;
+use afield_link::open_files::Info;
+use afield_link::wire::{DESCRIPTORS_MAX, Descriptor, Inherited};
+use rustix::fs::{FileType, OFlags, SeekFrom, Stat};
+use rustix::io::FdFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::Handles;
+
+/// The descriptors that a guest inherits from a process at home.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Inventory {
+    descriptors: Vec<Descriptor>,
+    /// The descriptor number behind each handle, indexed by handle.
+    numbers: Vec<RawFd>,
+}
+
+/// Open files by device and inode: the handle, or the guest's number if it is reopened by path, and this process's descriptor.
+type Seen = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
+
+impl Inventory {
+    /// Lists this process's descriptors, except close-on-exec ones, which belong to afield. Handles are
+    /// numbered from zero.
+    pub fn take() -> io::Result<Self> {
+        let mut numbers: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?
+            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+            .collect();
+        numbers.sort_unstable();
+        let mut inventory = Self::default();
+        let mut seen = Seen::new();
+        for number in numbers {
+            let borrowed = process::borrow(number);
+            let own = rustix::io::fcntl_getfd(borrowed).map(|flags| flags.contains(FdFlags::CLOEXEC));
+            // This also skips the descriptor used to list the directory, which is closed by now.
+            if own.unwrap_or(true) {
+                continue;
+            }
+            inventory.add(number, borrowed, &mut seen)?;
+        }
+        inventory.check()
+    }
+
+    /// Lists another process's descriptors, given as pairs of the number in that process and a local
+    /// duplicate.
+    pub fn of_copies(copies: &[(RawFd, OwnedFd)]) -> io::Result<Self> {
+        let mut inventory = Self::default();
+        let mut seen = Seen::new();
+        for (number, copy) in copies {
+            inventory.add(*number, copy.as_fd(), &mut seen)?;
+        }
+        inventory.check()
+    }
+
+    fn check(self) -> io::Result<Self> {
+        if self.descriptors.len() > DESCRIPTORS_MAX {
+            return Err(io::Error::other(format!(
+                "{} are open; at most {DESCRIPTORS_MAX} can be inherited",
+                self.descriptors.len()
+            )));
+        }
+        Ok(self)
+    }
+
+    /// Returns the listed descriptors.
+    pub fn descriptors(&self) -> &[Descriptor] {
+        &self.descriptors
+    }
+
+    fn add(&mut self, number: RawFd, file: BorrowedFd<'_>, seen: &mut Seen) -> io::Result<()> {
+        let object = self.look(number, file, seen)?;
+        let number = number as u32;
+        self.descriptors.push(Descriptor { number, object });
+        Ok(())
+    }
+
+    fn look(&mut self, number: RawFd, file: BorrowedFd<'_>, seen: &mut Seen) -> io::Result<Inherited> {
+        let status = rustix::fs::fstat(file)?;
+        let open_flags = rustix::fs::fcntl_getfl(file)?;
+        let flags = open_flags.bits();
+        let sort = FileType::from_raw_mode(status.st_mode);
+        if (open_flags.contains(OFlags::PATH) || sort == FileType::Directory)
+            && let Some(path) = path_of(file.as_raw_fd(), &status, sort)
+        {
+            let earlier = seen.entry((status.st_dev, status.st_ino)).or_default();
+            if let Some(&(other, _)) = earlier
+                .iter()
+                .find(|(_, other)| process::same_open_file(*other, file.as_raw_fd()))
+            {
+                return Ok(Inherited::Same { number: other as u32 });
+            }
+            earlier.push((number as usize, file.as_raw_fd()));
+            // Directories are not seekable on some file systems.
+            let offset = match open_flags.contains(OFlags::PATH) {
+                true => 0,
+                false => rustix::fs::seek(file, SeekFrom::Current(0)).unwrap_or(0),
+            };
+            return Ok(Inherited::Path {
+                path,
+                flags,
+                offset: offset as i64,
+            });
+        }
+        if let (FileType::CharacterDevice, Some(name)) = (sort, device(&status)) {
+            return Ok(Inherited::Device {
+                name: name.to_owned(),
+                flags,
+            });
+        }
+        let stream = sort != FileType::RegularFile;
+        let offset = match stream {
+            true => 0,
+            false => rustix::fs::seek(file, SeekFrom::Current(0)).unwrap_or(0) as i64,
+        };
+        let same = seen.entry((status.st_dev, status.st_ino)).or_default();
+        let known = same
+            .iter()
+            .find(|(_, other)| process::same_open_file(*other, file.as_raw_fd()));
+        let known = known.map(|(handle, _)| *handle);
+        let handle = known.unwrap_or_else(|| {
+            self.numbers.push(number);
+            same.push((self.numbers.len() - 1, file.as_raw_fd()));
+            self.numbers.len() - 1
+        });
+        Ok(Inherited::Handle {
+            handle: handle as u64,
+            flags,
+            stream,
+            offset,
+            size: if stream { 0 } else { status.st_size as u64 },
+            terminal: sort == FileType::CharacterDevice && rustix::termios::isatty(file),
+            device: sort == FileType::CharacterDevice,
+        })
+    }
+
+    /// Builds the deputy's handle table and closes all other descriptors except `own`, which belong to
+    /// afield. Also returns the handle of standard error.
+    pub fn hand_over<'a>(
+        &mut self,
+        handle_first: u64,
+        own: impl Iterator<Item = BorrowedFd<'a>>,
+    ) -> (Handles, Option<u64>) {
+        let stderr = self
+            .descriptors
+            .iter()
+            .find(|descriptor| descriptor.number == 2)
+            .and_then(|descriptor| match descriptor.object {
+                Inherited::Handle { handle, .. } => Some(handle_first + handle),
+                _ => None,
+            });
+        let pinned = self.locked_duplicates();
+        let mut keep = [&self.numbers[..], &pinned].concat();
+        keep.extend(own.map(|file| file.as_raw_fd()));
+        keep.sort_unstable();
+        process::close_all_but(&keep);
+        let mut handles = Handles::default();
+        for (handle, number) in self.numbers.drain(..).enumerate() {
+            handles.insert(handle_first + handle as u64, process::adopt(number));
+        }
+        for number in pinned {
+            handles.pin(process::adopt(number).into());
+        }
+        self.descriptors = Vec::new();
+        (handles, stderr)
+    }
+
+    /// The duplicates of regular files, if this process has record locks that closing them could release.
+    fn locked_duplicates(&self) -> Vec<RawFd> {
+        let regular = self
+            .descriptors
+            .iter()
+            .filter(|descriptor| matches!(descriptor.object, Inherited::Handle { stream: false, .. }));
+        let (first, duplicates): (Vec<_>, Vec<_>) = regular
+            .map(|descriptor| descriptor.number as RawFd)
+            .partition(|number| self.numbers.contains(number));
+        let is_locked = |&number: &RawFd| {
+            Info::read(process::thread_id(), number as u32)
+                .is_ok_and(|info| info.locks().any(|kind| kind == "POSIX"))
+        };
+        match !duplicates.is_empty() && first.iter().any(is_locked) {
+            true => duplicates,
+            false => Vec::new(),
+        }
+    }
+}
+
+/// Returns the path of a directory or `O_PATH` descriptor, if it still resolves to the same inode.
+fn path_of(number: RawFd, status: &Stat, sort: FileType) -> Option<Vec<u8>> {
+    // The agent's threads do not share the main thread's descriptor table.
+    let path = std::fs::read_link(format!("/proc/thread-self/fd/{number}")).ok()?;
+    let path = path.into_os_string().into_vec();
+    let at = Path::new(OsStr::from_bytes(&path));
+    let found = match sort {
+        FileType::Symlink => rustix::fs::lstat(at).ok()?,
+        _ => rustix::fs::stat(at).ok()?,
+    };
+    let same = (found.st_dev, found.st_ino) == (status.st_dev, status.st_ino);
+    (same && at.is_absolute()).then_some(path)
+}
+
+/// Returns the device's name if it is one that the node provides locally, such as `null`.
+fn device(status: &Stat) -> Option<&'static str> {
+    match rustix::fs::major(status.st_rdev) {
+        1 => device_named(rustix::fs::minor(status.st_rdev)),
+        _ => None,
+    }
+}
+
+/// Returns the name of a memory device (major 1) that nodes provide locally, given its minor number.
+pub fn device_named(minor: u32) -> Option<&'static str> {
+    match minor {
+        3 => Some("null"),
+        5 => Some("zero"),
+        7 => Some("full"),
+        8 => Some("random"),
+        9 => Some("urandom"),
+        _ => None,
+    }
+}

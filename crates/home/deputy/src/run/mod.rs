@@ -1,0 +1,626 @@
+//! `afield run`: starts a job and becomes its root deputy.
+
+mod copying;
+pub mod descriptors;
+mod program;
+pub mod stand_in;
+
+use std::ffi::{CString, OsString};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_dial::login::ssh::connect_on_terminal;
+use afield_export::files::rights::Rights;
+use afield_home_sys::{interrupt, process, signals};
+use afield_link::frame::Kind;
+use afield_link::wire::{self, Spawn, SpawnError};
+use afield_proto::channel::{self, ChannelError, Incoming, Received};
+use afield_proto::messages::{Greeting, ParentSupervisor, Request, RunRequest, ToDeputy, WORLDS_MAX};
+use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::start::{self, StartError};
+use afield_proto::text::without_numbers;
+use rustix::fs::{Mode, OFlags};
+use thiserror::Error;
+
+use crate::{Deputy, Lead, Parts, Root, Terminal, out_of_the_way};
+use copying::Copying;
+use descriptors::Inventory;
+pub use descriptors::device_named;
+use program::ProgramError;
+
+/// A command to run and the node to run it on.
+#[derive(Debug, Clone)]
+pub struct Job {
+    /// The program's path. If `None`, the first word of `command` is looked up.
+    pub program: Option<OsString>,
+    /// The command and its arguments; not empty.
+    pub command: Vec<OsString>,
+    /// The node to run on.
+    pub place: Place,
+    /// Whether the user chose the node for this job explicitly, rather than as a default.
+    pub is_named: bool,
+    /// The node's name as given by the user, for messages and `afield ps`.
+    pub place_name: String,
+    /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
+    pub supervisor: Option<u32>,
+    /// Number of node instances that the place's command provides. The job may run on any of them.
+    pub instances: u32,
+    /// Report each unsupported system call to the user once.
+    pub verbose: bool,
+    /// Never migrate home: system calls that work only at home fail instead.
+    pub stay: bool,
+    /// Allows [`run`] to return `Instead::Here` if the job would run better at home.
+    pub may_begin_here: bool,
+    /// Allows `run` to return `Instead::Below` if the job needs a parent supervisor in order to migrate home.
+    pub may_have_parent: bool,
+    /// The parent supervisor that lets this process migrate home, if any.
+    pub parent: Option<Parent>,
+    /// The agent's runtime directory.
+    pub runtime: RuntimeDir,
+    /// Arguments for starting afield as the agent if none is running, for example `["agent"]`.
+    /// `--runtime-dir` and its value are appended. If `None`, the agent must already be running and the user
+    /// is never prompted.
+    pub agent_arguments: Option<Vec<OsString>>,
+}
+
+/// The alternative way to start a job that `run` did not start.
+#[derive(Debug, Clone)]
+pub enum Instead {
+    /// Start at home. Carries the time that the job's last run lost on its node.
+    Here(Duration),
+    /// Start on the given node, under a supervisor.
+    Below {
+        /// The node to run on.
+        place: Place,
+        /// The node's user-visible name.
+        place_name: String,
+    },
+}
+
+/// Why a job was not started.
+#[derive(Debug, Error)]
+enum RunError {
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error("agent: {0}")]
+    Channel(#[from] ChannelError),
+    #[error("agent: {0}")]
+    Wire(#[from] wire::WireError),
+    #[error("agent: unexpected answer")]
+    Answer,
+    #[error("the running agent is afield {0}, this is {ours}: stop it with `afield agent stop`", ours = env!("CARGO_PKG_VERSION"))]
+    Version(String),
+    #[error("the job must be started differently")]
+    Instead(Instead),
+    #[error("{0}")]
+    Refused(String),
+    /// ssh needs to prompt the user.
+    #[error("{0}")]
+    Asks(String),
+    /// The session ended before the program was executed.
+    #[error("{0}")]
+    Gone(String),
+    #[error("working directory: {0}")]
+    Directory(io::Error),
+    #[error("descriptors: {0}")]
+    Descriptors(io::Error),
+    #[error("node {node}: {error}")]
+    Node { node: String, error: SpawnError },
+    #[error("{program}: {}", io::Error::from_raw_os_error(*errno))]
+    Execute { program: String, errno: i32 },
+    #[error("signals: {0}")]
+    Signals(io::Error),
+}
+
+impl RunError {
+    /// Returns the exit status for this error, following `env(1)`.
+    fn status(&self) -> i32 {
+        match self {
+            Self::Program(error) => error.status(),
+            Self::Execute { errno, .. } if *errno == libc::ENOENT => 127,
+            Self::Execute { .. } => 126,
+            _ => process::EXIT_OWN_FAILURE.into(),
+        }
+    }
+}
+
+/// Starts an agent if none is running, and waits until it is listening.
+pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), StartError> {
+    start::connect(runtime, Some(agent_arguments)).map(drop)
+}
+
+/// Runs the job in the calling process. The job is submitted to the agent, which is started if necessary. The
+/// process then becomes the guest's deputy and exits when the guest does, with the same status.
+///
+/// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors: the
+/// caller must not have opened anything without close-on-exec or ignored `SIGPIPE`. Errors are printed to
+/// standard error. The exit status is 125 for a failure of afield itself, 126 if the command cannot be
+/// executed, and 127 if it is not found.
+///
+/// Returns, leaving the process unchanged, only if the job should start differently and the caller allows
+/// that ([`Job::may_begin_here`], [`Job::may_have_parent`]).
+pub fn run(job: &Job) -> Instead {
+    process::frugal_memory();
+    let Err(error) = start_job(job);
+    if let RunError::Instead(instead) = error {
+        return instead;
+    }
+    let line = format!("afield: {}\n", without_numbers(&error.to_string()));
+    let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
+    process::exit(error.status())
+}
+
+/// Like [`run`], but returns the error message, leaving the process unchanged, if the program was not
+/// executed.
+pub fn attempt(job: &Job) -> String {
+    process::frugal_memory();
+    let Err(error) = start_job(job);
+    without_numbers(&error.to_string())
+}
+
+/// Starts the job and becomes its deputy. Returns only on error.
+fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
+    let mut snapshot = Snapshot::take()?;
+    let command: Vec<Vec<u8>> = job.command.iter().map(|word| word.clone().into_vec()).collect();
+    let name = command.first().cloned().unwrap_or_default();
+    let program = match &job.program {
+        Some(path) => path.clone().into_vec(),
+        None => program::find(&name, snapshot.variable(b"PATH"))?,
+    };
+    let attempt = Attempt {
+        job,
+        name: String::from_utf8_lossy(&name).into_owned(),
+    };
+    let mut result = attempt.make(&mut snapshot, program.clone(), command.clone());
+    if let (Err(RunError::Asks(_)), Place::Ssh(url)) = (&result, &job.place)
+        && job.agent_arguments.is_some()
+        && std::fs::File::open("/dev/tty").is_ok()
+        && connect_on_terminal(url, &job.runtime.ssh_connection(url))
+    {
+        result = attempt.make(&mut snapshot, program.clone(), command.clone());
+    }
+    match result {
+        // Unknown executable format: run the file as a shell script, as `execvp` does.
+        Err(RunError::Execute {
+            errno: libc::ENOEXEC, ..
+        }) if !program::is_elf(&program) => {
+            let mut arguments = vec![b"/bin/sh".to_vec(), program];
+            arguments.extend_from_slice(&command[1..]);
+            attempt.make(&mut snapshot, b"/bin/sh".to_vec(), arguments)
+        }
+        result => result,
+    }
+}
+
+/// The process state that the job inherits.
+struct Snapshot {
+    directory: Vec<u8>,
+    /// A descriptor of the working directory, if it cannot be reached by its path.
+    way: Option<OwnedFd>,
+    umask: u32,
+    limits: Vec<(u64, u64)>,
+    ignored: u64,
+    blocked: u64,
+    ids: [u32; 6],
+    childless: bool,
+    environment: Vec<CString>,
+    inventory: Inventory,
+    terminal: Option<Terminal>,
+}
+
+impl Snapshot {
+    fn take() -> Result<Self, RunError> {
+        let inventory = Inventory::take().map_err(RunError::Descriptors)?;
+        let (directory, way) = working_directory().map_err(|errno| RunError::Directory(errno.into()))?;
+        Ok(Self {
+            directory,
+            way,
+            umask: process::umask(),
+            limits: (0..LIMITS).map(process::limit).collect(),
+            ignored: signals::ignored(),
+            blocked: signals::blocked(),
+            ids: process::ids(),
+            childless: process::is_childless(),
+            environment: process::environment(),
+            inventory,
+            terminal: Terminal::of_this_process(),
+        })
+    }
+
+    fn variable(&self, name: &[u8]) -> Option<&[u8]> {
+        self.environment.iter().find_map(|entry| {
+            let value = entry.to_bytes().strip_prefix(name)?;
+            value.strip_prefix(b"=")
+        })
+    }
+
+    fn spawn(&self, program: Vec<u8>, arguments: Vec<Vec<u8>>) -> Spawn {
+        Spawn {
+            pid: std::process::id(),
+            program,
+            arguments,
+            environment: self
+                .environment
+                .iter()
+                .map(|entry| entry.to_bytes().to_vec())
+                .collect(),
+            directory: self.directory.clone(),
+            umask: self.umask,
+            limits: self.limits.clone(),
+            ignored: self.ignored,
+            blocked: self.blocked,
+            ids: self.ids,
+            ipc_owner: Rights::of(std::process::id()).is_some_and(|rights| rights.owns_ipc()),
+            childless: self.childless,
+            clocks_ns: [0; 2],
+            cpus: Vec::new(),
+            is_spread: false,
+            devices: None,
+            descriptors: self.inventory.descriptors().to_vec(),
+        }
+    }
+}
+
+/// Returns the working directory's path. Also returns a descriptor if the path does not resolve to the
+/// directory, because it was removed or an ancestor is not searchable.
+fn working_directory() -> rustix::io::Result<(Vec<u8>, Option<OwnedFd>)> {
+    // This link needs no search permission on the directory's ancestors.
+    let here = "/proc/self/cwd";
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let directory = rustix::fs::open(here, flags, Mode::empty())?;
+    let status = rustix::fs::fstat(&directory)?;
+    let mut path = rustix::fs::readlink(here, Vec::new())?.into_bytes();
+    match rustix::fs::stat(path.as_slice()) {
+        Ok(found) if (found.st_dev, found.st_ino) == (status.st_dev, status.st_ino) => {
+            return Ok((path, None));
+        }
+        _ => {}
+    }
+    if let Some(former) = path.strip_suffix(b" (deleted)")
+        && status.st_nlink == 0
+    {
+        path = former.to_vec();
+    }
+    Ok((path, Some(directory)))
+}
+
+/// Maximum number of start attempts when sessions end before the program is executed.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// Number of `RLIMIT_*` resources.
+pub const LIMITS: u32 = 16;
+
+/// An attempt to start the job's program.
+struct Attempt<'a> {
+    job: &'a Job,
+    /// The command name as typed by the user.
+    name: String,
+}
+
+impl Attempt<'_> {
+    /// Starts the program, retrying where that is safe. Returns only on error.
+    ///
+    /// If the session or agent ends just as the job arrives, the retry gets a new one. The program cannot
+    /// have run, since the node reports the exec before the program can do anything. If another guest's
+    /// thread uses the job's pid, the retry uses another sandbox.
+    fn make(
+        &self,
+        snapshot: &mut Snapshot,
+        program: Vec<u8>,
+        arguments: Vec<Vec<u8>>,
+    ) -> Result<std::convert::Infallible, RunError> {
+        let (mut attempts, mut world) = (1, 0);
+        loop {
+            match self.make_once(snapshot, world, program.clone(), arguments.clone()) {
+                Err(RunError::Gone(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
+                Err(RunError::Node { error, .. }) if error.pid_is_taken() && world + 1 < WORLDS_MAX => {
+                    world += 1;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn make_once(
+        &self,
+        snapshot: &mut Snapshot,
+        world: u32,
+        program: Vec<u8>,
+        arguments: Vec<Vec<u8>>,
+    ) -> Result<std::convert::Infallible, RunError> {
+        let (socket, runtime) = start::connect(&self.job.runtime, self.job.agent_arguments.as_deref())?;
+        let channel = out_of_the_way(socket);
+        let mut incoming = Incoming::default();
+        self.greet(&channel, &mut incoming).map_err(before_acceptance)?;
+        let title = Title::new(&program, &arguments);
+        let request = Request::Run(Box::new(RunRequest {
+            place: self.job.place.clone(),
+            place_name: self.job.place_name.clone(),
+            is_named: self.job.is_named,
+            instances: self.job.instances,
+            world,
+            supervisor: self.job.supervisor,
+            verbose: self.job.verbose,
+            stay: self.job.stay,
+            may_begin_here: self.job.may_begin_here,
+            may_have_parent: self.job.may_have_parent,
+            parent: self.job.parent.as_ref().map(|parent| parent.supervisor),
+            directory: snapshot.way.is_some(),
+            spawn: snapshot.spawn(program, arguments),
+        }));
+        let way = snapshot.way.as_ref().map(AsFd::as_fd);
+        channel::send_control(channel.as_fd(), 0, &request, way)
+            .map_err(|error| before_acceptance(error.into()))?;
+        if let Some(parent) = &self.job.parent {
+            channel::send_control(channel.as_fd(), 0, &(), Some(parent.channel.as_fd()))
+                .map_err(|error| before_acceptance(error.into()))?;
+        }
+        let mut copying = Copying::default();
+        let mut is_queued = false;
+        let answer = loop {
+            let message = next(&channel, &mut incoming).map_err(|error| match is_queued {
+                // Another agent would put the job back into the batch queue that this one has just left.
+                true => RunError::Refused(format!(
+                    "node {}: the agent ended while the job was waiting",
+                    self.job.place_name
+                )),
+                false => before_acceptance(error),
+            });
+            match message? {
+                ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
+                ToDeputy::Notice(text) => {
+                    is_queued = true;
+                    // Standard error may be closed.
+                    let _ = writeln!(std::io::stderr(), "afield: {text}");
+                }
+                answer => break answer,
+            }
+        };
+        drop(copying);
+        let handle_first = match answer {
+            ToDeputy::Accepted { handle_first } => handle_first,
+            ToDeputy::Here => return Err(self.execute_here(snapshot, request)),
+            ToDeputy::BeginHere { lost } => return Err(RunError::Instead(Instead::Here(lost))),
+            ToDeputy::BeginBelow { place, place_name } => {
+                return Err(RunError::Instead(Instead::Below { place, place_name }));
+            }
+            ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
+            ToDeputy::Asks(why) => return Err(RunError::Asks(why)),
+            _ => return Err(RunError::Answer),
+        };
+        // After the exec, signals belong to the guest. Until then they act as they would before any `execve`.
+        let mask = signals::set_blocked(signals::ALL);
+        let outcome = loop {
+            break match next_unless_killed(&channel, &mut incoming, mask) {
+                Ok(ToDeputy::Notice(text)) => {
+                    // Standard error may have no reader.
+                    let _ = writeln!(std::io::stderr(), "afield: {text}");
+                    continue;
+                }
+                Ok(ToDeputy::Contact(text)) => {
+                    crate::terminal::say(&text);
+                    continue;
+                }
+                Ok(ToDeputy::Spawned(result)) => result.map_err(|error| self.spawn_error(error)),
+                Ok(ToDeputy::Refused(why)) => Err(RunError::Refused(why)),
+                Ok(ToDeputy::Gone(why)) => Err(RunError::Gone(why)),
+                Ok(_) => Err(RunError::Answer),
+                Err(error) => Err(error),
+            };
+        };
+        if let Err(error) = outcome {
+            signals::set_blocked(mask);
+            return Err(error);
+        }
+        self.become_deputy(snapshot, (channel, runtime), incoming, handle_first, title)
+    }
+
+    /// Executes the program directly, for a caller that is already a guest on the target node. Returns only
+    /// on failure.
+    fn execute_here(&self, snapshot: &Snapshot, request: Request) -> RunError {
+        let Request::Run(request) = request else {
+            return RunError::Answer;
+        };
+        let string = |bytes| CString::new(bytes).unwrap_or_default();
+        let arguments: Vec<CString> = request.spawn.arguments.into_iter().map(string).collect();
+        RunError::Execute {
+            program: self.name.clone(),
+            errno: process::execute(&string(request.spawn.program), &arguments, &snapshot.environment),
+        }
+    }
+
+    /// Turns this process into the guest's deputy for the rest of its life.
+    fn become_deputy(
+        &self,
+        snapshot: &mut Snapshot,
+        (channel, runtime): (OwnedFd, RuntimeDir),
+        incoming: Incoming,
+        handle_first: u64,
+        title: Title,
+    ) -> Result<std::convert::Infallible, RunError> {
+        snapshot.way = None;
+        snapshot.environment = Vec::new();
+        Standing {
+            channel,
+            incoming,
+            inventory: std::mem::take(&mut snapshot.inventory),
+            handle_first,
+            name: self.name.clone(),
+            title,
+            ignored: snapshot.ignored,
+            terminal: snapshot.terminal.take(),
+            dump_directory: runtime.path().to_owned(),
+        }
+        .serve()
+        .map_err(RunError::Signals)
+    }
+
+    fn greet(&self, channel: &OwnedFd, incoming: &mut Incoming) -> Result<(), RunError> {
+        channel::send_control(channel.as_fd(), 0, &Greeting::ours(), None)?;
+        let frame = incoming.wait_frame(channel.as_fd())?;
+        let greeting: Greeting = wire::decode(&frame.payload)?;
+        if greeting.fits() {
+            Ok(())
+        } else {
+            Err(RunError::Version(greeting.version))
+        }
+    }
+
+    fn spawn_error(&self, error: SpawnError) -> RunError {
+        if error.step == "execve" {
+            RunError::Execute {
+                program: self.name.clone(),
+                errno: error.errno,
+            }
+        } else {
+            RunError::Node {
+                node: self.job.place_name.clone(),
+                error,
+            }
+        }
+    }
+}
+
+/// The state needed to become the root deputy of a job.
+struct Standing {
+    channel: OwnedFd,
+    incoming: Incoming,
+    inventory: Inventory,
+    handle_first: u64,
+    name: String,
+    title: Title,
+    ignored: u64,
+    terminal: Option<Terminal>,
+    dump_directory: PathBuf,
+}
+
+impl Standing {
+    /// Serves as the deputy until the guest terminates, then exits. Returns only if the deputy cannot be set
+    /// up.
+    fn serve(mut self) -> io::Result<std::convert::Infallible> {
+        interrupt::install();
+        // The guest's own limit on descriptors is enforced on the node.
+        process::raise_limit(libc::RLIMIT_NOFILE);
+        // The guest may already be running, so keep any descriptors received with queued messages.
+        let own = std::iter::once(self.channel.as_fd()).chain(self.incoming.descriptors());
+        let (handles, stderr) = self.inventory.hand_over(self.handle_first, own);
+        let deputy = Deputy::new(Parts {
+            channel: self.channel,
+            handles,
+            ignored: self.ignored,
+            root: Some(Root {
+                name: self.name,
+                stderr,
+            }),
+            terminal: self.terminal.map(Arc::new),
+            dump_directory: Arc::new(self.dump_directory),
+        })?;
+        deputy.tell_of_inherited();
+        let mut lead = Lead::new(self.incoming);
+        lead.show(&deputy, &self.title.name, &self.title.arguments);
+        lead.serve(deputy)
+    }
+}
+
+/// Makes a closed channel a retryable error: an agent that exits before accepting a job has not started it on
+/// any node.
+fn before_acceptance(error: RunError) -> RunError {
+    match error {
+        RunError::Channel(ChannelError::Closed) => {
+            RunError::Gone("the agent exited while the job was being submitted".to_owned())
+        }
+        error => error,
+    }
+}
+
+/// Waits for the agent's next control message.
+fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError> {
+    let frame = incoming.wait_frame(channel.as_fd())?;
+    if frame.kind != Kind::Control {
+        return Err(RunError::Answer);
+    }
+    Ok(wire::decode(&frame.payload)?)
+}
+
+/// Waits for the agent's next control message, with the signal mask set to `mask` only while sleeping.
+fn next_unless_killed(
+    channel: &OwnedFd,
+    incoming: &mut Incoming,
+    mask: signals::Set,
+) -> Result<ToDeputy, RunError> {
+    loop {
+        if let Some(frame) = incoming.next_frame()? {
+            // A guest whose exec failed closes its descriptors before the failure is reported.
+            if frame.kind == Kind::Handle {
+                continue;
+            }
+            if frame.kind != Kind::Control {
+                return Err(RunError::Answer);
+            }
+            return Ok(wire::decode(&frame.payload)?);
+        }
+        signals::wait_readable(channel.as_fd(), mask);
+        if incoming.receive(channel.as_fd(), false)? == Received::End {
+            return Err(ChannelError::Closed.into());
+        }
+    }
+}
+
+/// The command name and arguments for `ps` to show.
+struct Title {
+    name: Vec<u8>,
+    arguments: Vec<u8>,
+}
+
+impl Title {
+    fn new(program: &[u8], arguments: &[Vec<u8>]) -> Self {
+        let path = std::path::Path::new(std::ffi::OsStr::from_bytes(program));
+        let name = path
+            .file_name()
+            .map_or_else(|| program.to_vec(), |name| name.as_bytes().to_vec());
+        let mut joined = Vec::new();
+        for argument in arguments {
+            joined.extend_from_slice(argument);
+            joined.push(0);
+        }
+        Self {
+            name,
+            arguments: joined,
+        }
+    }
+}
+
+/// The handle that a job's first process holds to its parent supervisor.
+#[derive(Debug, Clone)]
+pub struct Parent {
+    pub supervisor: ParentSupervisor,
+    /// The channel on which the supervisor receives processes that migrate home.
+    pub channel: Arc<OwnedFd>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_plain() {
+        for (text, plain) in [
+            (
+                "x: No such file or directory (os error 2)",
+                "x: No such file or directory",
+            ),
+            ("a (os error 2); b (os error 13) c", "a; b c"),
+            ("a (os error 2", "a"),
+            ("", ""),
+        ] {
+            assert_eq!(without_numbers(text), plain);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Entry point for a process that migrates from home to a node: it executes afield in place of its program
+//! and becomes the deputy.
+//!
+//! The agent triggers the exec once the node has the complete process image (`outbound` in `afield_agent`).
+//! All signals are blocked on entry.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use afield_home_sys::{process, signals};
+use afield_link::wire;
+use afield_proto::channel::Incoming;
+use serde::{Deserialize, Serialize};
+
+use super::descriptors::Inventory;
+use super::{Standing, Title};
+use crate::{Terminal, out_of_the_way};
+
+/// The command-line word that selects this entry point. It is followed by the descriptor number of the
+/// channel to the agent.
+pub const WORD: &str = "stand-in";
+
+/// The agent's first message to a migrated process that is becoming a deputy.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Order {
+    /// The process's open descriptors.
+    pub inventory: Inventory,
+    /// The real handle that corresponds to handle 0 in `inventory`.
+    pub handle_first: u64,
+    /// The command name for `ps`. `arguments` holds the NUL-terminated arguments.
+    pub name: Vec<u8>,
+    pub arguments: Vec<u8>,
+    /// The agent's runtime directory.
+    pub runtime: Vec<u8>,
+}
+
+/// Serves as the deputy until the guest terminates. Returns only if setup fails.
+pub fn follow(words: &[OsString]) -> Result<Infallible, String> {
+    process::frugal_memory();
+    let number = words.first().and_then(|word| word.to_str()?.parse().ok());
+    let number = number
+        .filter(|&number| process::is_open(number))
+        .ok_or_else(|| format!("`{WORD}` is for programs that are moved to nodes"))?;
+    let channel = out_of_the_way(process::adopt(number));
+    let mut incoming = Incoming::default();
+    let frame = incoming
+        .wait_frame(channel.as_fd())
+        .map_err(|error| error.to_string())?;
+    let order: Order = wire::decode(&frame.payload).map_err(|error| error.to_string())?;
+    let standing = Standing {
+        channel,
+        incoming,
+        inventory: order.inventory,
+        handle_first: order.handle_first,
+        name: String::from_utf8_lossy(&order.name).into_owned(),
+        title: Title {
+            name: order.name,
+            arguments: order.arguments,
+        },
+        ignored: signals::ignored(),
+        terminal: Terminal::of_this_process().map(Terminal::for_lines),
+        dump_directory: PathBuf::from(OsString::from_vec(order.runtime)),
+    };
+    standing.serve().map_err(|error| error.to_string())
+}

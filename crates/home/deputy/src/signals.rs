@@ -1,0 +1,257 @@
+//! Forwards signals from home's kernel to the guest.
+//!
+//! A deputy blocks every signal (except the two unblockable ones and one reserved for cancellation) and reads
+//! them from a `signalfd`. Each signal is sent to the node with its siginfo, ahead of any later reply. The
+//! `signalfd` is checked before replying to a call that might signal its caller, so a self-directed signal is
+//! delivered before the call returns, as it is natively.
+//!
+//! Handlers and masks live on the node. Home's kernel consults the deputy's disposition of only four signals.
+//! `SIGTSTP`, `SIGTTIN` and `SIGTTOU` matter only for the deputy's later actions, so the node reports changes
+//! asynchronously (`ignores`). `SIGCHLD` matters whenever a child's deputy exits or stops, so the node waits
+//! for home if a change affects that.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::sync::Mutex;
+
+use afield_abi::siginfo;
+use afield_home_sys::signals::{self, Disposition, INFO_BYTES, Set, only};
+use afield_home_sys::thread::lock;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::out_of_the_way;
+
+/// Maximum number of signals read from the `signalfd` at once.
+const BATCH: usize = 8;
+
+/// `si_code` of kernel-generated signals.
+const SI_KERNEL: i32 = 0x80;
+
+/// The deputy's `signalfd` and related state.
+#[derive(Debug)]
+pub struct SignalDescriptor {
+    descriptor: OwnedFd,
+    /// Number of threads that have `SIGTTIN` and `SIGTTOU` unblocked, respectively; see
+    /// [`SignalDescriptor::with_job_control`].
+    job_control: Mutex<[u32; 2]>,
+    /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
+    names: Mutex<HashMap<RawFd, i32>>,
+}
+
+/// The `si_code` values of I/O readiness signals: `POLL_IN` to `POLL_HUP`.
+const READY_CODES: std::ops::RangeInclusive<i32> = 1..=6;
+/// Signals for which the values in `READY_CODES` have a different meaning.
+const OTHERS: Set = only(libc::SIGCHLD)
+    | only(libc::SIGILL)
+    | only(libc::SIGFPE)
+    | only(libc::SIGSEGV)
+    | only(libc::SIGBUS)
+    | only(libc::SIGTRAP)
+    | only(libc::SIGSYS);
+/// Offset of `si_fd` in `siginfo_t`.
+const DESCRIPTOR: usize = 24;
+
+/// The signals sent to a process that accesses its terminal from the background.
+const BACKGROUND: Set = 1 << (libc::SIGTTIN - 1) | 1 << (libc::SIGTTOU - 1);
+
+impl SignalDescriptor {
+    /// Creates a `signalfd` for the calling process.
+    pub fn new() -> io::Result<Self> {
+        Ok(Self {
+            descriptor: out_of_the_way(signals::descriptor(signals::ALL)?),
+            job_control: Mutex::new([0; 2]),
+            names: Mutex::default(),
+        })
+    }
+
+    /// Returns the `signalfd`, for polling.
+    pub fn as_fd(&self) -> BorrowedFd<'_> {
+        self.descriptor.as_fd()
+    }
+
+    /// Returns whether signals are pending for the calling thread or the process.
+    pub fn are_there(&self) -> bool {
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        let mut polls = [PollFd::new(&self.descriptor, PollFlags::IN)];
+        signals::have_caught() || !matches!(poll(&mut polls, Some(&now)), Ok(0))
+    }
+
+    /// Dequeues all signals pending for the calling thread or the process and passes them to `each`.
+    pub fn take<E>(&self, mut each: impl FnMut(&[u8; INFO_BYTES]) -> Result<(), E>) -> Result<(), E> {
+        let caught = signals::take_caught();
+        for signal in 1..=64 {
+            if caught & only(signal) != 0 {
+                let mut info = [0u8; INFO_BYTES];
+                info[..4].copy_from_slice(&signal.to_le_bytes());
+                info[8..12].copy_from_slice(&SI_KERNEL.to_le_bytes());
+                each(&info)?;
+            }
+        }
+        let mut bytes = [0u8; BATCH * INFO_BYTES];
+        loop {
+            let count = match rustix::io::read(&self.descriptor, &mut bytes) {
+                Ok(count) => count,
+                Err(Errno::INTR) => continue,
+                // `EAGAIN`: the queue is empty.
+                Err(_) => return Ok(()),
+            };
+            let (infos, _) = bytes[..count].as_chunks::<INFO_BYTES>();
+            for info in infos {
+                let mut info = siginfo::from_descriptor(info);
+                self.put_guests_number(&mut info);
+                each(&info)?;
+            }
+            if infos.len() < BATCH {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Records the guest's descriptor `number` for `file`, to be reported in `si_fd` of `O_ASYNC` signals.
+    pub fn name(&self, file: BorrowedFd<'_>, number: i32) {
+        lock(&self.names).insert(file.as_raw_fd(), number);
+    }
+
+    /// Returns whether `O_ASYNC` signals may refer to `file`. The kernel keeps reporting its original
+    /// descriptor number.
+    pub fn is_named(&self, file: BorrowedFd<'_>) -> bool {
+        lock(&self.names).contains_key(&file.as_raw_fd())
+    }
+
+    fn put_guests_number(&self, info: &mut [u8; INFO_BYTES]) {
+        let word = |at: usize| i32::from_le_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
+        if !READY_CODES.contains(&word(8)) || OTHERS & only(word(0)) != 0 {
+            return;
+        }
+        if let Some(number) = lock(&self.names).get(&word(DESCRIPTOR)) {
+            info[DESCRIPTOR..DESCRIPTOR + 4].copy_from_slice(&number.to_le_bytes());
+        }
+    }
+
+    /// Runs a terminal access with those of `SIGTTIN` and `SIGTTOU` that are in `catch` unblocked. The kernel
+    /// uses this to decide whether background access is signalled, refused or allowed. The signals go to a
+    /// handler instead of the `signalfd` for the duration, so that they interrupt the access.
+    pub fn with_job_control<T>(&self, catch: Set, access: impl FnOnce() -> T) -> T {
+        let catch = catch & BACKGROUND;
+        if catch == 0 {
+            return access();
+        }
+        self.count_users(catch, |users| *users += 1);
+        let old = signals::unblock(catch);
+        let result = access();
+        signals::set_blocked(old);
+        self.count_users(catch, |users| *users -= 1);
+        result
+    }
+
+    /// Updates the count of threads that have each signal in `catch` unblocked, and adjusts its disposition
+    /// and the `signalfd` mask to match.
+    fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
+        let mut users = lock(&self.job_control);
+        let mut caught = 0;
+        for (signal, users) in [libc::SIGTTIN, libc::SIGTTOU].into_iter().zip(users.iter_mut()) {
+            let before = *users > 0;
+            if catch & only(signal) != 0 {
+                change(users);
+            }
+            let after = *users > 0;
+            if before != after {
+                let disposition = if after {
+                    Disposition::Catch
+                } else {
+                    Disposition::Default
+                };
+                let _ = signals::set_disposition(signal, disposition, 0);
+            }
+            if after {
+                caught |= only(signal);
+            }
+        }
+        signals::set_descriptor(self.descriptor.as_fd(), signals::ALL & !caught);
+    }
+}
+
+/// The guest's dispositions of the signals whose disposition affects home's kernel.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Dispositions {
+    /// The signals that the guest ignores.
+    ignored: Set,
+    /// The guest's `SA_NOCLDWAIT` and `SA_NOCLDSTOP` flags for `SIGCHLD`.
+    of_children: i32,
+}
+
+impl Dispositions {
+    /// Records signals that were already ignored at startup.
+    pub fn add_ignored(&mut self, ignored: Set) {
+        self.ignored |= ignored;
+    }
+
+    /// Returns whether the guest ignores `signal`.
+    pub fn ignores(&self, signal: i32) -> bool {
+        self.ignored & only(signal) != 0
+    }
+
+    /// Applies an `rt_sigaction` call. `action` is the kernel's `struct sigaction`.
+    pub fn set(&mut self, signal: i32, action: &[u8]) -> Result<(), i32> {
+        let (Some((handler, rest)), true) = (action.split_first_chunk::<8>(), (1..=64).contains(&signal))
+        else {
+            return Err(libc::EINVAL);
+        };
+        let flags = rest
+            .first_chunk::<8>()
+            .map_or(0, |flags| u64::from_le_bytes(*flags));
+        let ignore = u64::from_le_bytes(*handler) == libc::SIG_IGN as u64;
+        let kept = flags as i32 & (libc::SA_NOCLDWAIT | libc::SA_NOCLDSTOP);
+        self.set_ignored(signal, ignore, kept)
+            .map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL))
+    }
+
+    /// Sets whether `signal` is ignored. `kept` holds the `SA_*` flags that affect home's kernel.
+    pub fn set_ignored(&mut self, signal: i32, ignore: bool, kept: i32) -> std::io::Result<()> {
+        if signal == libc::SIGCHLD {
+            self.of_children = kept;
+        }
+        if ignore {
+            self.ignored |= only(signal);
+        } else {
+            self.ignored &= !only(signal);
+        }
+        let disposition = if ignore {
+            Disposition::Ignore
+        } else {
+            Disposition::Default
+        };
+        signals::set_disposition(signal, disposition, kept)
+    }
+
+    /// Returns whether the guest receives `SIGCHLD` when a child stops or continues.
+    pub fn hears_stops(&self) -> bool {
+        self.of_children & libc::SA_NOCLDSTOP == 0
+    }
+
+    /// Installs these dispositions in a process that was forked before they were set.
+    pub fn put_in_force(mut self) {
+        for signal in [libc::SIGCHLD, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
+            let kept = if signal == libc::SIGCHLD {
+                self.of_children
+            } else {
+                0
+            };
+            let _ = self.set_ignored(signal, self.ignores(signal), kept);
+        }
+    }
+
+    /// Applies `execve` semantics: handled signals revert to their default, and ignored ones stay ignored.
+    pub fn reset(&mut self) {
+        if !self.ignores(libc::SIGCHLD) {
+            self.of_children = 0;
+            let _ = signals::set_disposition(libc::SIGCHLD, Disposition::Default, 0);
+        }
+    }
+}

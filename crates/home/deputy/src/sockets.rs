@@ -1,0 +1,491 @@
+//! Sending and receiving socket messages on behalf of the guest.
+//!
+//! Like other operations, these are first attempted without blocking. If the call would block, a worker
+//! thread resumes where the attempt stopped.
+
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_abi::sockets;
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::message::{
+    Letterbox, Parcel, attach_filter, has_timeout, receive, send, take_descriptors,
+};
+use afield_home_sys::signals;
+use afield_home_sys::thread::lock;
+use afield_link::message::{self, Incoming, Object, Outgoing, Passed, Place, Room, Wanted};
+use afield_link::wire::{NODE_HANDLE, WireError, reply_flags};
+use rustix::fs::{FileType, MemfdFlags, Mode, OFlags, SeekFrom};
+
+use crate::Deputy;
+use crate::operations::{Operation, Outcome, never_waits};
+use crate::workers::Worker;
+
+const DONTWAIT: u32 = libc::MSG_DONTWAIT as u32;
+const WAITALL: u32 = libc::MSG_WAITALL as u32;
+const WAITFORONE: u32 = libc::MSG_WAITFORONE as u32;
+
+/// The result of one attempt to advance a send or receive.
+enum Step<T> {
+    Done(T),
+    /// The remainder would block.
+    Waits,
+}
+
+/// The progress of a send operation.
+struct Sending {
+    /// Descriptors to pass with `SCM_RIGHTS`.
+    files: Vec<Arc<OwnedFd>>,
+    /// The byte count that the kernel returned for each completed message.
+    counts: Vec<u32>,
+    /// Number of bytes of the current message already sent.
+    done: usize,
+}
+
+/// The messages and descriptors that a receive operation has collected so far.
+#[derive(Default)]
+struct Receiving {
+    boxes: Vec<(Letterbox, usize)>,
+    objects: Vec<Object>,
+    files: Vec<OwnedFd>,
+}
+
+impl Deputy {
+    pub(crate) fn begin_send(self: &Arc<Self>, operation: Operation) -> Result<(), WireError> {
+        let (messages, objects) = message::decode_outgoing(operation.data())?;
+        if operation.is_shared() && (messages.len() != 1 || !messages[0].data.is_empty()) {
+            self.answer_object(&operation, Outcome::error(libc::EINVAL));
+            return Ok(());
+        }
+        let files: Result<Vec<_>, i32> = objects.iter().map(|object| self.passed(object)).collect();
+        let files = match files {
+            Ok(files) => files,
+            Err(errno) => {
+                self.answer_object(&operation, Outcome::error(errno));
+                return Ok(());
+            }
+        };
+        let mut sending = Sending {
+            files,
+            counts: Vec::new(),
+            done: 0,
+        };
+        let waits = operation.argument as u32 & DONTWAIT == 0 && !never_waits(operation.file());
+        match sending.go_on(&operation, &Flag::default(), DONTWAIT) {
+            Step::Waits if waits => {}
+            Step::Waits => {
+                let outcome = sending.outcome(&operation, libc::EAGAIN);
+                self.answer_object(&operation, outcome);
+                return Ok(());
+            }
+            Step::Done(outcome) => {
+                self.answer_object(&operation, outcome);
+                return Ok(());
+            }
+        }
+        self.in_worker(operation, move |_, worker, operation| {
+            let waited = wait(worker, |flag| match sending.go_on(operation, flag, 0) {
+                Step::Done(outcome) => outcome,
+                // Possible only if the socket has a timeout.
+                Step::Waits => sending.outcome(operation, libc::EAGAIN),
+            });
+            interrupted(waited, operation, libc::SO_SNDTIMEO)
+        });
+        Ok(())
+    }
+
+    /// Resolves an object passed with a message to a descriptor at home.
+    fn passed(&self, object: &Passed) -> Result<Arc<OwnedFd>, i32> {
+        match object {
+            Passed::Handle(handle) => {
+                let handle = lock(&self.handles).get(*handle).ok_or(libc::EBADF)?;
+                Ok(handle.file)
+            }
+            Passed::File { path, flags, offset } => {
+                let kept = libc::O_ACCMODE
+                    | libc::O_APPEND
+                    | libc::O_NONBLOCK
+                    | libc::O_DIRECTORY
+                    | libc::O_PATH
+                    | libc::O_NOFOLLOW;
+                let flags = OFlags::from_bits_retain(*flags & kept as u32) | OFlags::CLOEXEC | OFlags::NOCTTY;
+                // `O_NONBLOCK` avoids waiting for a FIFO's peer: the guest has already opened the file.
+                let opened = rustix::fs::open(path.as_slice(), flags | OFlags::NONBLOCK, Mode::empty())
+                    .map_err(rustix::io::Errno::raw_os_error)?;
+                if !flags.contains(OFlags::NONBLOCK | OFlags::PATH) {
+                    let _ = rustix::fs::fcntl_setfl(&opened, flags & (OFlags::APPEND | OFlags::NONBLOCK));
+                }
+                if *offset > 0 {
+                    let _ = rustix::fs::seek(&opened, SeekFrom::Start(*offset as u64));
+                }
+                Ok(Arc::new(opened))
+            }
+            Passed::InFlight(promise) => {
+                let name = message::stand_in_name(*promise);
+                rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC)
+                    .map(Arc::new)
+                    .map_err(rustix::io::Errno::raw_os_error)
+            }
+        }
+    }
+
+    pub(crate) fn begin_receive(self: &Arc<Self>, operation: Operation) -> Result<(), WireError> {
+        let wanted = message::decode_wanted(operation.data())?;
+        if wanted.rooms.is_empty()
+            || operation.is_shared() && wanted.rooms.len() != 1
+            || !wanted.handles.iter().all(|handle| handle & NODE_HANDLE != 0)
+            || wanted
+                .handles
+                .iter()
+                .any(|&handle| lock(&self.handles).get(handle).is_some())
+        {
+            self.answer_object(&operation, Outcome::error(libc::EINVAL));
+            return Ok(());
+        }
+        let mut receiving = Receiving::default();
+        let flags = operation.argument as u32;
+        let waits = flags & DONTWAIT == 0 && !never_waits(operation.file());
+        // Skip the non-blocking attempt for `MSG_WAITALL`: a partial read could not be undone.
+        let trial = if waits && flags & WAITALL != 0 {
+            Step::Waits
+        } else {
+            receiving.go_on(&operation, &wanted, &Flag::default(), DONTWAIT)
+        };
+        match trial {
+            Step::Waits if waits => {}
+            Step::Waits => {
+                let outcome = self.deliver(&wanted, receiving, libc::EAGAIN);
+                self.answer_object(&operation, outcome);
+                return Ok(());
+            }
+            Step::Done(errno) => {
+                let outcome = self.deliver(&wanted, receiving, errno);
+                self.answer_object(&operation, outcome);
+                return Ok(());
+            }
+        }
+        self.in_worker(operation, move |deputy, worker, operation| {
+            let errno = wait(worker, |flag| {
+                match receiving.go_on(operation, &wanted, flag, 0) {
+                    Step::Done(errno) => errno,
+                    Step::Waits => libc::EAGAIN,
+                }
+            });
+            let outcome = deputy.deliver(&wanted, std::mem::take(&mut receiving), errno);
+            interrupted(outcome, operation, libc::SO_RCVTIMEO)
+        });
+        Ok(())
+    }
+
+    /// Builds the reply from the received messages, or fails with `errno` if there are none.
+    fn deliver(&self, wanted: &Wanted, receiving: Receiving, errno: i32) -> Outcome {
+        let Receiving {
+            boxes,
+            objects,
+            files,
+        } = receiving;
+        let Some((_, first)) = boxes.first() else {
+            return Outcome::error(errno);
+        };
+        for (object, file) in objects.iter().zip(files).filter(|(object, _)| !object.promise) {
+            self.tell_of_connection(object.handle, file.as_fd(), false);
+            lock(&self.handles).insert(object.handle, file);
+        }
+        let result = if wanted.many { boxes.len() } else { *first };
+        let incoming: Vec<_> = boxes
+            .iter()
+            .map(|(letter, count)| Incoming {
+                name_length: letter.name_length,
+                name: letter.name.as_deref().unwrap_or_default(),
+                control: &letter.control,
+                data: &letter.data[..letter.data.len().min(*count)],
+                flags: letter.flags,
+                count: *count as u32,
+            })
+            .collect();
+        Outcome {
+            result: Ok(result as i64),
+            data: message::encode_incoming(&incoming, &objects),
+            notes: 0,
+        }
+    }
+
+    pub(crate) fn filter(&self, operation: &Operation) {
+        let (level, name) = ((operation.argument >> 32) as i32, operation.argument as i32);
+        let result = match sockets::option_value(level, name, true) {
+            sockets::OptionValue::Filter => attach_filter(operation.file(), level, name, operation.data()),
+            _ => Err(libc::ENOPROTOOPT),
+        };
+        self.answer_object(operation, Outcome::plain(result));
+    }
+}
+
+/// Runs a blocking call, retrying on `EINTR` unless the request was cancelled.
+fn wait<T: Interruptible>(worker: &mut Worker<'_>, mut call: impl FnMut(&Flag) -> T) -> T {
+    loop {
+        let outcome = worker.wait(&mut call);
+        if !outcome.is_interrupted() || worker.cancelled() {
+            return outcome;
+        }
+    }
+}
+
+trait Interruptible {
+    fn is_interrupted(&self) -> bool;
+}
+
+impl Interruptible for Outcome {
+    fn is_interrupted(&self) -> bool {
+        self.result == Err(libc::EINTR)
+    }
+}
+
+impl Interruptible for i32 {
+    fn is_interrupted(&self) -> bool {
+        *self == libc::EINTR
+    }
+}
+
+/// Marks an interrupted call as non-restartable if the socket has a timeout, as the kernel does.
+fn interrupted(mut outcome: Outcome, operation: &Operation, direction: i32) -> Outcome {
+    if outcome.is_interrupted() && has_timeout(operation.file(), direction) {
+        outcome.notes |= reply_flags::NO_RESTART;
+    }
+    outcome
+}
+
+impl Sending {
+    /// Sends as much as possible, adding `additional` to the request's flags.
+    fn go_on(&mut self, operation: &Operation, flag: &Flag, additional: u32) -> Step<Outcome> {
+        // Cannot fail: `begin_send` already decoded this frame.
+        let (messages, _) = message::decode_outgoing(operation.data()).unwrap_or_default();
+        let many = operation.size == 1;
+        while let Some(message) = messages.get(self.counts.len()) {
+            match self.send_one(operation, flag, message, additional) {
+                Ok(count) => {
+                    self.done += count;
+                    let whole = self.done >= operation.contents(message.data).length();
+                    // A blocking send must transfer the whole message.
+                    if !whole && additional & DONTWAIT != 0 {
+                        return Step::Waits;
+                    }
+                    self.counts.push(self.done as u32);
+                    self.done = 0;
+                }
+                Err(libc::EAGAIN) if additional & DONTWAIT != 0 => return Step::Waits,
+                Err(errno) => return Step::Done(self.outcome(operation, errno)),
+            }
+        }
+        let result = match (many, self.counts.first()) {
+            (false, Some(&count)) => i64::from(count),
+            _ => self.counts.len() as i64,
+        };
+        Step::Done(Outcome {
+            result: Ok(result),
+            data: self.lengths(),
+            notes: 0,
+        })
+    }
+
+    fn lengths(&self) -> Vec<u8> {
+        self.counts.iter().flat_map(|count| count.to_le_bytes()).collect()
+    }
+
+    /// Returns the outcome of a send that stopped with `errno`: the partial count if any, otherwise the
+    /// error.
+    fn outcome(&mut self, operation: &Operation, errno: i32) -> Outcome {
+        if self.done > 0 {
+            self.counts.push(std::mem::take(&mut self.done) as u32);
+        }
+        if !self.counts.is_empty() {
+            operation.keep_failure(errno);
+        }
+        let result = match (operation.size == 1, self.counts.first()) {
+            (_, None) => {
+                let raised =
+                    errno == libc::EPIPE && signals::take_pending(signals::only(libc::SIGPIPE)).is_some();
+                return Outcome {
+                    notes: if raised { reply_flags::PIPE_SIGNAL } else { 0 },
+                    ..Outcome::error(errno)
+                };
+            }
+            (false, Some(&count)) => i64::from(count),
+            (true, _) => self.counts.len() as i64,
+        };
+        if errno == libc::EPIPE {
+            // Discard the signal. The next send raises it again.
+            let _ = signals::take_pending(signals::only(libc::SIGPIPE));
+        }
+        Outcome {
+            result: Ok(result),
+            data: self.lengths(),
+            notes: 0,
+        }
+    }
+
+    fn send_one(
+        &self,
+        operation: &Operation,
+        flag: &Flag,
+        message: &Outgoing<'_>,
+        additional: u32,
+    ) -> Result<usize, i32> {
+        // Ancillary data is sent only with the first byte.
+        let control = if self.done == 0 {
+            self.control(message)?
+        } else {
+            Vec::new()
+        };
+        let parcel = Parcel {
+            name: message.name,
+            control: &control,
+            data: operation.contents(message.data).after(self.done),
+        };
+        send(
+            flag,
+            operation.file(),
+            &parcel,
+            operation.argument as u32 & !WAITFORONE | additional,
+        )
+    }
+
+    /// Returns a message's ancillary data with file indices replaced by this process's descriptors.
+    fn control(&self, message: &Outgoing<'_>) -> Result<Vec<u8>, i32> {
+        let mut control = message.control.to_vec();
+        for piece in sockets::controls(message.control)? {
+            if !piece.has_descriptors() {
+                continue;
+            }
+            let (places, _) = control[piece.data()].as_chunks_mut::<4>();
+            for place in places {
+                let file = usize::try_from(i32::from_ne_bytes(*place))
+                    .ok()
+                    .and_then(|index| self.files.get(index))
+                    .ok_or(libc::EBADF)?;
+                *place = file.as_raw_fd().to_ne_bytes();
+            }
+        }
+        Ok(control)
+    }
+}
+
+impl Receiving {
+    /// Receives as much as possible, adding `additional` to the request's flags. `Step::Done` carries the
+    /// errno to report if nothing was received.
+    fn go_on(&mut self, operation: &Operation, wanted: &Wanted, flag: &Flag, additional: u32) -> Step<i32> {
+        let began = Instant::now();
+        let mut flags = operation.argument as u32 & !WAITFORONE | additional;
+        while let Some(room) = wanted.rooms.get(self.boxes.len()) {
+            if !self.boxes.is_empty() && operation.argument as u32 & WAITFORONE != 0 {
+                flags |= DONTWAIT;
+            }
+            match self.receive_one(operation, wanted, room, flag, flags) {
+                Ok(()) => {}
+                Err(libc::EAGAIN) if additional & DONTWAIT != 0 && self.goes_on_waiting(operation) => {
+                    return Step::Waits;
+                }
+                Err(errno) => return Step::Done(errno),
+            }
+            let over = wanted.timeout.is_some_and(|(seconds, nanoseconds)| {
+                let limit = Duration::from_secs(seconds.max(0) as u64)
+                    + Duration::from_nanos(nanoseconds.clamp(0, 999_999_999) as u64);
+                began.elapsed() >= limit
+            });
+            let urgent = |(letter, _): &(Letterbox, usize)| letter.flags & libc::MSG_OOB as u32 != 0;
+            if over || self.boxes.last().is_some_and(urgent) {
+                break;
+            }
+        }
+        Step::Done(libc::EAGAIN)
+    }
+
+    /// Returns whether to wait for another message. `MSG_WAITFORONE` waits only for the first.
+    fn goes_on_waiting(&self, operation: &Operation) -> bool {
+        self.boxes.is_empty() || operation.argument as u32 & WAITFORONE == 0
+    }
+
+    fn receive_one(
+        &mut self,
+        operation: &Operation,
+        wanted: &Wanted,
+        room: &Room,
+        flag: &Flag,
+        flags: u32,
+    ) -> Result<(), i32> {
+        let mut letter = Letterbox {
+            name: room.name.map(|bytes| vec![0; bytes]),
+            control: vec![0; room.control],
+            data: vec![0; if operation.is_shared() { 0 } else { room.data }],
+            ..Letterbox::default()
+        };
+        let count = receive(flag, operation.file(), &mut letter, operation.room(), flags)?;
+        if flags & libc::MSG_TRUNC as u32 != 0 && discards(operation.file()) {
+            letter.data.clear();
+        }
+        let files = take_descriptors(&mut letter.control, self.objects.len());
+        for file in files {
+            let handle = wanted
+                .handles
+                .get(self.objects.len())
+                .copied()
+                .unwrap_or_default();
+            self.objects.push(describe(handle, &file));
+            self.files.push(file);
+        }
+        if self.objects.len() > wanted.handles.len() {
+            // The node supplied fewer handles than descriptors arrived, so drop all descriptors.
+            letter.control.clear();
+            letter.flags |= libc::MSG_CTRUNC as u32;
+            self.objects.clear();
+            self.files.clear();
+        }
+        self.boxes.push((letter, count));
+        Ok(())
+    }
+}
+
+/// Returns whether `MSG_TRUNC` discards the received data on this socket, as it does for TCP.
+fn discards(socket: BorrowedFd<'_>) -> bool {
+    rustix::net::sockopt::socket_protocol(socket)
+        .is_ok_and(|protocol| protocol == Some(rustix::net::ipproto::TCP))
+}
+
+/// Describes a descriptor received with a message, for the node.
+fn describe(handle: u64, file: &OwnedFd) -> Object {
+    let status = rustix::fs::fstat(file);
+    let kind = status.as_ref().map_or(FileType::Unknown, |status| {
+        FileType::from_raw_mode(status.st_mode)
+    });
+    let flags = rustix::fs::fcntl_getfl(file).map_or(0, |flags| flags.bits());
+    let only_path = flags & libc::O_PATH as u32 != 0;
+    let regular = kind == FileType::RegularFile && !only_path;
+    let link = afield_home_sys::proc::link(&format!("self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+    let promise = message::promise_of(&link);
+    let is_way = only_path && matches!(kind, FileType::RegularFile | FileType::Symlink);
+    let size = status.as_ref().map_or(0, |status| status.st_size as u64);
+    let place = match status {
+        Ok(status) if (kind == FileType::Directory || is_way) && link.len() <= message::PATH_BYTES_MAX => {
+            Some(Place {
+                device: status.st_dev,
+                inode: status.st_ino,
+                path: link,
+            })
+        }
+        _ => None,
+    };
+    Object {
+        handle: promise.unwrap_or(handle),
+        promise: promise.is_some(),
+        flags,
+        seekable: regular,
+        terminal: rustix::termios::isatty(file),
+        place,
+        size: if regular { size } else { 0 },
+        offset: if regular {
+            rustix::fs::tell(file.as_fd()).map_or(0, |offset| offset as i64)
+        } else {
+            0
+        },
+    }
+}

@@ -1,0 +1,426 @@
+//! Spares: deputies that are pre-forked before their guests exist.
+//!
+//! Home's kernel chooses a child's pid, so a fork on a distant node would cost a round trip. For a guest that
+//! forks often, the agent asks its deputy to create the next child's deputy in advance
+//! ([`ToDeputy::Prepare`]). A spare has a forked copy of its parent's memory, sockets to the agent and its
+//! parent, its own process group, and a command line that identifies it. It can create spares of its own for
+//! its future guest's children.
+//!
+//! When the guest forks, the parent's deputy sends the spare the state that a child inherits at that moment,
+//! so earlier changes need no tracking. The ordering matches a real fork: the parent's deputy moves the child
+//! into its process group, forwards its own pending signals, and then notifies the agent
+//! ([`FromDeputy::Settled`]). Every signal to the group thus reaches the child through either home's kernel
+//! or the node.
+//!
+//! A spare exits when its parent exits or closes the socket between them. The guest never sees it.
+
+use std::collections::{HashMap, HashSet};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use afield_export::files::rights;
+use afield_home_sys::proc;
+use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Forked};
+use afield_home_sys::signals::{self, INFO_BYTES};
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_link::wire;
+use afield_proto::channel::{self, ChannelError, Incoming, Received};
+use afield_proto::messages::{FromDeputy, ToDeputy};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::net::sockopt;
+use serde::{Deserialize, Serialize};
+
+use crate::main_loop::{Lead, Next, show_name};
+use crate::signals::Dispositions;
+use crate::waits::news_of_child;
+use crate::{Deputy, Handles, Parts, handles, out_of_the_way};
+
+/// Timeout for sending the inherited state to a spare, which may have been stopped.
+const TAKING_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum time to wait for a spare to exit before killing it.
+const ENDING_MAX: Duration = Duration::from_millis(100);
+
+/// Exit status of an unused spare. Its parent reaps it without notifying the guest.
+const EXIT_UNUSED: i32 = 0;
+
+/// The command line shown by an idle spare.
+const TITLE: &[u8] = b"afield: ready for a fork\0";
+
+/// A deputy's spares (pre-forked children), mapping each pid to its socket. Closing the socket makes the
+/// spare exit.
+#[derive(Debug, Default)]
+pub(crate) struct Spares(Mutex<HashMap<u32, OwnedFd>>);
+
+/// The state that a spare inherits on activation. The message is followed by the descriptors of `objects`,
+/// then that of the working directory.
+#[derive(Debug, Serialize, Deserialize)]
+struct Inheritance {
+    objects: Vec<(u64, RawFd, handles::Sort, bool)>,
+    /// Connections whose readiness the agent reports.
+    left: HashSet<u64>,
+    umask: u32,
+    dispositions: Dispositions,
+    /// The effective, permitted and inheritable capability sets.
+    capabilities: [u64; 3],
+    name: Vec<u8>,
+    arguments: Vec<u8>,
+}
+
+/// The result of [`make`], which like `fork` returns in both processes.
+enum Made {
+    Parent {
+        pid: u32,
+        /// The agent's end of the spare's channel.
+        channel: OwnedFd,
+        /// The parent's end of the socket to the spare.
+        socket: OwnedFd,
+    },
+    Spare(Box<Idle>),
+}
+
+/// The state of an idle spare, held in the spare's own process.
+struct Idle {
+    /// The socket connected to the agent.
+    channel: OwnedFd,
+    incoming: Incoming,
+    /// The socket connected to the parent deputy.
+    parent: OwnedFd,
+    signals: OwnedFd,
+    /// Dequeued signals that may have arrived after the guest's fork.
+    early: Vec<[u8; INFO_BYTES]>,
+    /// This spare's own spares, by pid.
+    spares: HashMap<u32, OwnedFd>,
+}
+
+/// Forks a spare. The child closes all inherited descriptors except its two sockets and the saved `/proc`.
+fn make() -> Result<Made, i32> {
+    let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
+    let pair = || UnixStream::pair().map_err(failed);
+    let ((agents, channel), (socket, parent)) = (pair()?, pair()?);
+    let [channel, parent] = [channel, parent].map(|end| out_of_the_way(end.into()));
+    match process::fork()? {
+        Forked::Parent(pid) => {
+            // Signals to the parent's process group must not reach the spare.
+            process::join_group(pid, pid);
+            let _ = sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(TAKING_MAX));
+            Ok(Made::Parent {
+                pid,
+                channel: agents.into(),
+                socket: socket.into(),
+            })
+        }
+        Forked::Child => {
+            let mut keep = vec![channel.as_raw_fd(), parent.as_raw_fd()];
+            keep.extend(proc::kept());
+            keep.sort_unstable();
+            process::close_all_but(&keep);
+            std::mem::forget((agents, socket));
+            let Ok(signals) = signals::descriptor(signals::ALL) else {
+                process::exit(EXIT_UNUSED);
+            };
+            Ok(Made::Spare(Box::new(Idle {
+                channel,
+                incoming: Incoming::default(),
+                parent,
+                signals: out_of_the_way(signals),
+                early: Vec::new(),
+                spares: HashMap::new(),
+            })))
+        }
+    }
+}
+
+/// Terminates and reaps spares. Each first terminates its own spares.
+fn end(spares: Vec<(u32, OwnedFd)>) {
+    let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
+    drop(spares);
+    for pid in pids {
+        process::await_end(pid, ENDING_MAX);
+        process::kill_and_reap(pid);
+    }
+}
+
+/// Terminates a spare's own spares and discards the resulting `SIGCHLD` signals.
+fn end_own(spares: Vec<(u32, OwnedFd)>) {
+    end(spares);
+    while signals::take_pending(signals::only(libc::SIGCHLD)).is_some() {}
+}
+
+impl Idle {
+    /// Waits until this spare's guest is forked. Exits the process if the spare is not needed.
+    fn wait(mut self) -> Self {
+        loop {
+            match self.turn() {
+                Ok(true) => return self,
+                Ok(false) => {}
+                Err(_) => {
+                    end(self.spares.drain().collect());
+                    process::exit(EXIT_UNUSED);
+                }
+            }
+        }
+    }
+
+    /// Handles one message or polls once. Returns `true` when the guest has been forked.
+    fn turn(&mut self) -> Result<bool, ChannelError> {
+        if let Some(frame) = self.incoming.next_frame()? {
+            if frame.kind != Kind::Control {
+                return Err(ChannelError::Closed);
+            }
+            match wire::decode(&frame.payload)? {
+                ToDeputy::Begin => return Ok(true),
+                ToDeputy::Prepare => self.prepare(frame.id)?,
+                ToDeputy::EndSpare { pid } => end_own(self.spares.remove_entry(&pid).into_iter().collect()),
+                ToDeputy::EndSpares => end_own(self.spares.drain().collect()),
+                _ => return Err(ChannelError::Closed),
+            }
+            return Ok(false);
+        }
+        // These signals arrived before the guest was forked, so discard them.
+        self.early.clear();
+        let mut polls =
+            [&self.signals, &self.parent, &self.channel].map(|file| PollFd::new(file, PollFlags::IN));
+        match poll(&mut polls, None) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        let [signal, parent, _] = polls.map(|poll| !poll.revents().is_empty());
+        if signal {
+            self.early
+                .extend(std::iter::from_fn(|| signals::take_pending(signals::ALL)));
+        }
+        // The agent sends `Begin` before it contacts the parent, so an event on the parent's socket means
+        // closure only if no message is pending.
+        match self.incoming.receive(self.channel.as_fd(), false)? {
+            Received::Some => {}
+            Received::End => return Err(ChannelError::Closed),
+            Received::Nothing if parent => return Err(ChannelError::Closed),
+            Received::Nothing => {}
+        }
+        Ok(false)
+    }
+
+    /// Creates a spare for a child of this spare's future guest.
+    fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
+        match make() {
+            Ok(Made::Parent { pid, channel, socket }) => {
+                self.spares.insert(pid, socket);
+                channel::send_control(
+                    self.channel.as_fd(),
+                    id,
+                    &FromDeputy::Spare(Ok(pid)),
+                    Some(channel.as_fd()),
+                )
+            }
+            Ok(Made::Spare(spare)) => {
+                // Leak the state copied from the parent, so that its destructors do not run.
+                std::mem::forget(std::mem::replace(self, *spare));
+                Ok(())
+            }
+            Err(errno) => {
+                channel::send_control(self.channel.as_fd(), id, &FromDeputy::Spare(Err(errno)), None)
+            }
+        }
+    }
+
+    /// Receives the inherited state and descriptors from the parent deputy.
+    fn inherit(&self) -> Result<(Inheritance, Handles), ChannelError> {
+        let mut incoming = Incoming::default();
+        let frame = incoming.wait_frame(self.parent.as_fd())?;
+        let inheritance: Inheritance = wire::decode(&frame.payload)?;
+        let mut inventory = Vec::with_capacity(inheritance.objects.len());
+        for &(handle, number, sort, own) in &inheritance.objects {
+            incoming.wait_frame(self.parent.as_fd())?;
+            let file = at_number(incoming.take_descriptor()?, number);
+            inventory.push((handle, file.as_raw_fd(), sort, own));
+            std::mem::forget(file);
+        }
+        incoming.wait_frame(self.parent.as_fd())?;
+        let directory = incoming.take_descriptor()?;
+        // Fails if the directory is no longer searchable. The old working directory then remains.
+        let _ = rustix::process::fchdir(&directory);
+        Ok((inheritance, Handles::from_inventory(&inventory)))
+    }
+}
+
+/// Moves a descriptor to the number it has in the parent, or the next free one above.
+fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
+    if file.as_raw_fd() == number {
+        return file;
+    }
+    rustix::io::fcntl_dupfd_cloexec(&file, number).unwrap_or(file)
+}
+
+impl Deputy {
+    /// Pre-forks a deputy for a future child and reports it to the agent.
+    pub(crate) fn prepare(&self, lead: &mut Lead, id: u64) -> Next {
+        self.await_starting();
+        let sending = lock(&self.sending);
+        let tell = |result, descriptor: Option<&OwnedFd>| {
+            let descriptor = descriptor.map(AsFd::as_fd);
+            let _ = channel::send_control(self.channel.as_fd(), id, &FromDeputy::Spare(result), descriptor);
+        };
+        match make() {
+            Ok(Made::Parent { pid, channel, socket }) => {
+                lock(&self.spares.0).insert(pid, socket);
+                tell(Ok(pid), Some(&channel));
+                Next::Same
+            }
+            Err(errno) => {
+                tell(Err(errno), None);
+                Next::Same
+            }
+            Ok(Made::Spare(spare)) => {
+                std::mem::forget(sending);
+                let mut lead = lead.of_child();
+                lead.show_arguments_alone(TITLE);
+                show_name(b"afield");
+                let spare = spare.wait();
+                self.become_child(spare, lead)
+            }
+        }
+    }
+
+    /// Turns a spare into the deputy of a newly forked guest. `self` is the parent's state as of the spare's
+    /// creation.
+    fn become_child(&self, spare: Idle, mut lead: Lead) -> Next {
+        // On failure the agent sees the channel close and kills the guest.
+        let Ok((inheritance, handles)) = spare.inherit() else {
+            process::exit(EXIT_OWN_FAILURE.into());
+        };
+        process::set_umask(inheritance.umask);
+        inheritance.dispositions.put_in_force();
+        if process::capabilities() != inheritance.capabilities {
+            let _ = rights::set_capabilities(inheritance.capabilities);
+        }
+        lead.show_arguments_alone(&inheritance.arguments);
+        show_name(&inheritance.name);
+        lead.incoming = spare.incoming;
+        let parts = Parts {
+            channel: spare.channel,
+            handles,
+            ignored: 0,
+            root: None,
+            terminal: self.terminal.clone(),
+            dump_directory: Arc::clone(&self.dump_directory),
+        };
+        let Ok(child) = Self::build(parts, inheritance.dispositions, self.raw) else {
+            process::exit(EXIT_OWN_FAILURE.into());
+        };
+        child.readiness.inherit(inheritance.left);
+        *lock(&child.spares.0) = spare.spares;
+        // Drop `SIGCHLD`: the only children so far were spares.
+        let is_for_guest = |info: &&[u8; INFO_BYTES]| info[..4] != libc::SIGCHLD.to_le_bytes();
+        if spare.early.iter().any(|info| is_for_guest(&info)) {
+            let _sending = lock(&child.sending);
+            let _ = child.with_announcement(|| {
+                spare
+                    .early
+                    .iter()
+                    .filter(is_for_guest)
+                    .try_for_each(|info| child.forward(info))
+            });
+        }
+        Next::Child(child, Box::new(lead))
+    }
+
+    /// Activates spare `pid` after the guest has forked, sending it the state that a child inherits.
+    pub(crate) fn activate(&self, pid: u32) {
+        let _sending = lock(&self.sending);
+        let _ = self.forward_signals();
+        let spare = lock(&self.spares.0).remove(&pid);
+        // The spare may have been killed.
+        if let Some(socket) = spare {
+            self.children.born(pid);
+            process::liken_child(pid);
+            // If sending fails, the spare exits, which also kills its guest.
+            let _ = self.bequeath(&socket);
+        }
+        let _ = self.forward_signals();
+        let _ = channel::send_control(self.channel.as_fd(), 0, &FromDeputy::Settled { pid }, None);
+    }
+
+    fn bequeath(&self, socket: &OwnedFd) -> Result<(), ChannelError> {
+        let handles = lock(&self.handles);
+        let objects = handles.inventory();
+        let files: Vec<_> = objects
+            .iter()
+            .filter_map(|(handle, ..)| handles.get(*handle))
+            .collect();
+        drop(handles);
+        let text = |entry| proc::bytes(entry).unwrap_or_default();
+        let name = text("self/comm");
+        let inheritance = Inheritance {
+            objects,
+            left: self.readiness.left(),
+            umask: proc::umask().unwrap_or(0o077),
+            dispositions: *lock(&self.dispositions),
+            capabilities: process::capabilities(),
+            name: name.strip_suffix(b"\n").unwrap_or(&name).to_owned(),
+            arguments: text("self/cmdline"),
+        };
+        channel::send_control(socket.as_fd(), 0, &inheritance, None)?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY;
+        let directory: OwnedFd = proc::open("self/cwd", flags)?.into();
+        let files = files.iter().map(|object| &*object.file).chain([&directory]);
+        for file in files {
+            channel::send(socket.as_fd(), Kind::Control, 0, &[&[]], Some(file.as_fd()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a signal reports a spare's exit, which must be hidden from the guest. If so, reaps the
+    /// spare.
+    pub(crate) fn is_of_spare(&self, info: &[u8; INFO_BYTES]) -> bool {
+        news_of_child(info).is_some_and(|(pid, _)| self.reap_spare(pid))
+    }
+
+    /// Reaps the exited child `pid` if it is a spare, and returns whether it was.
+    pub(crate) fn reap_spare(&self, pid: u32) -> bool {
+        let is_one = lock(&self.spares.0).remove(&pid).is_some();
+        if is_one {
+            process::kill_and_reap(pid);
+        }
+        is_one
+    }
+
+    /// Returns whether the deputy has any spares.
+    pub(crate) fn has_spares(&self) -> bool {
+        !lock(&self.spares.0).is_empty()
+    }
+
+    /// Terminates all spares without the guest noticing.
+    pub(crate) fn end_spares(&self) {
+        if self.has_spares() {
+            let _sending = lock(&self.sending);
+            self.end_spares_in_order();
+        }
+    }
+
+    /// Terminates all spares. The caller must hold `sending`.
+    pub(crate) fn end_spares_in_order(&self) {
+        self.end_unseen(|spares| spares.drain().collect());
+    }
+
+    /// Terminates child `pid` if it is a spare.
+    pub(crate) fn end_spare(&self, pid: u32) {
+        let _sending = lock(&self.sending);
+        self.end_unseen(|spares| spares.remove_entry(&pid).into_iter().collect());
+    }
+
+    fn end_unseen(&self, take: impl FnOnce(&mut HashMap<u32, OwnedFd>) -> Vec<(u32, OwnedFd)>) {
+        // Some spares may have exited because the agent closed their channels. Their signals are recognizable
+        // only while they are still in the table.
+        let _ = self.forward_signals();
+        let spares = take(&mut lock(&self.spares.0));
+        let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
+        end(spares);
+        self.swallow_ends(&pids);
+    }
+}

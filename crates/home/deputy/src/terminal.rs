@@ -1,0 +1,151 @@
+//! The job's terminal.
+//!
+//! Home's kernel implements all terminal behaviour: modes, line editing, sessions, foreground groups and
+//! hang-ups. The deputy is the session member or leader. Whether a background process may read, write or
+//! configure its terminal depends on whether it blocks or ignores `SIGTTIN` and `SIGTTOU`. A deputy blocks
+//! all signals, so each terminal operation states which of the two its caller blocks or ignores
+//! (`wire::deaf`), and the worker unblocks and catches the others during the call. If the kernel then signals
+//! the group, the operation returns `ERESTARTSYS` and the node decides whether to restart the call.
+//!
+//! `afield run` saves the terminal's modes at startup. If afield itself fails after a program has changed
+//! them, the foreground deputy restores them. Each of its ancestors waits up to one second for that.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::object;
+use afield_home_sys::signals::only;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use crate::Deputy;
+
+/// Maximum time to wait for child deputies after a failure that makes them exit too.
+const CHILDREN_MAX: Duration = Duration::from_secs(1);
+
+/// Size of the kernel's `struct termios2`.
+const MODES_BYTES: usize = 44;
+
+/// A terminal's modes as saved at the start of the job.
+#[derive(Debug)]
+pub struct Terminal {
+    /// The terminal's device number.
+    device: [u8; 4],
+    modes: [u8; MODES_BYTES],
+}
+
+/// Opens the caller's controlling terminal.
+fn own() -> Option<OwnedFd> {
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    rustix::fs::open("/dev/tty", flags, Mode::empty()).ok()
+}
+
+/// Prints an afield message on the controlling terminal, if any. The message gets its own line regardless of
+/// the terminal's modes.
+pub fn say(text: &str) {
+    say_on(Path::new("/dev/tty"), text);
+}
+
+/// Prints an afield message on its own line on `terminal`, if the caller may write to it.
+pub fn say_on(terminal: &Path, text: &str) {
+    // `O_NONBLOCK`, so that a terminal with stopped output does not block the caller.
+    let flags = OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    if let Ok(terminal) = rustix::fs::open(terminal, flags, Mode::empty()) {
+        let _ = rustix::io::write(&terminal, format!("\r\nafield: {text}\r\n").as_bytes());
+    }
+}
+
+fn control(terminal: &OwnedFd, command: libc::Ioctl, memory: &mut [u8]) -> Option<()> {
+    object::control(&Flag::default(), terminal.as_fd(), command as u32, 0, memory)
+        .ok()
+        .map(drop)
+}
+
+/// Returns the terminal's underlying device number, regardless of the path it was opened by.
+fn device_of(terminal: &OwnedFd) -> Option<[u8; 4]> {
+    let mut device = [0; 4];
+    control(terminal, libc::TIOCGDEV, &mut device).map(|()| device)
+}
+
+impl Terminal {
+    /// Saves the modes of the controlling terminal. Returns `None` if there is none.
+    pub fn of_this_process() -> Option<Self> {
+        let terminal = own()?;
+        let mut modes = [0; MODES_BYTES];
+        control(&terminal, libc::TCGETS2, &mut modes)?;
+        Some(Self {
+            device: device_of(&terminal)?,
+            modes,
+        })
+    }
+
+    /// Enables canonical mode and echo in the saved modes. A program migrated after its start may already
+    /// have changed the modes, and the originals are unknown.
+    pub fn for_lines(mut self) -> Self {
+        let editing = libc::ICANON | libc::ECHO | libc::ECHOE | libc::ECHOK | libc::ECHOCTL | libc::ECHOKE;
+        let input = libc::ICRNL | libc::IXON;
+        let output = libc::OPOST | libc::ONLCR;
+        // The structure begins with the input, output, control and local flags.
+        let flags = [(0, input), (4, output), (12, libc::ISIG | libc::IEXTEN | editing)];
+        for (at, set) in flags {
+            for (byte, more) in self.modes[at..].iter_mut().zip(set.to_ne_bytes()) {
+                *byte |= more;
+            }
+        }
+        self
+    }
+}
+
+impl Deputy {
+    /// Restores the modes of the job's terminal if this process is in its foreground group. Otherwise another
+    /// job owns the terminal by now.
+    fn give_terminal_back(&self) {
+        let Some((saved, terminal)) = self.terminal.as_ref().zip(own()) else {
+            return;
+        };
+        let in_foreground =
+            rustix::termios::tcgetpgrp(&terminal).is_ok_and(|group| group == rustix::process::getpgrp());
+        if device_of(&terminal) != Some(saved.device) || !in_foreground {
+            return;
+        }
+        let mut modes = saved.modes;
+        // If another group has just taken the foreground, `SIGTTOU` aborts the change.
+        self.signals.with_job_control(only(libc::SIGTTOU), || {
+            control(&terminal, libc::TCSETS2, &mut modes);
+        });
+    }
+
+    /// Waits briefly for running child deputies to exit. Once this process exits, its parent assumes that the
+    /// job no longer uses the terminal.
+    fn await_children(&self) {
+        let deadline = Instant::now() + CHILDREN_MAX;
+        for child in self.children.known() {
+            let stopped = afield_home_sys::proc::read(&format!("{child}/stat")).is_ok_and(|stat| {
+                stat.rsplit_once(") ")
+                    .is_some_and(|(_, rest)| rest.starts_with('T'))
+            });
+            let process =
+                Pid::from_raw(child as i32).and_then(|child| pidfd_open(child, PidfdFlags::empty()).ok());
+            let (Some(process), false) = (process, stopped) else {
+                continue;
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let left = Timespec {
+                tv_sec: left.as_secs() as i64,
+                tv_nsec: i64::from(left.subsec_nanos()),
+            };
+            let _ = poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&left));
+        }
+    }
+
+    /// Prepares to exit after a fatal error: restores the terminal and, in the job's first process, prints
+    /// the reason.
+    pub(crate) fn give_up(&self, why: &str) {
+        self.await_children();
+        self.give_terminal_back();
+        self.tell_user(why);
+    }
+}

@@ -1,0 +1,338 @@
+//! Waiting for children and accounting for their resource usage.
+//!
+//! Home's kernel knows parentage and exit status, but the resource usage it records is the deputy's. The
+//! agent therefore sends a deputy the usage of a child's guest before it lets that child's deputy exit.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use afield_abi::syscalls::nr;
+use afield_home_sys::call::Prepared;
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::process;
+use afield_home_sys::signals::INFO_BYTES;
+use afield_home_sys::thread::lock;
+use afield_link::wire::Usage;
+use afield_proto::messages::FromDeputy;
+
+use crate::Deputy;
+use crate::workers::Worker;
+
+/// Maximum time to wait for a child's resource usage. If the child's deputy was killed, the usage arrives
+/// once the node has killed the guest, or never if the node is unreachable.
+const USAGE_WAIT: Duration = Duration::from_secs(2);
+
+/// Maximum time to wait for a child deputy that was ordered to exit.
+const ENDING_MAX: Duration = Duration::from_millis(100);
+
+const EINTR: i64 = -(libc::EINTR as i64);
+
+/// The deputy's children that are deputies themselves.
+#[derive(Debug, Default)]
+pub struct Children {
+    known: Mutex<Known>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// Children not yet reaped, with their resource usage once they are about to exit.
+    usages: HashMap<u32, Option<Usage>>,
+    /// Children hidden from the guest. Entries outlive the child, because a worker whose wait returned it may
+    /// check late.
+    hidden: HashSet<u32>,
+    /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
+    /// signal.
+    signalled: HashMap<u32, (i32, bool)>,
+    /// The total resource usage of all reaped children.
+    reaped: Usage,
+}
+
+impl Children {
+    /// Registers a new child, which may reuse the pid of a hidden one.
+    pub fn born(&self, pid: u32) {
+        let mut known = lock(&self.known);
+        known.hidden.remove(&pid);
+        known.signalled.remove(&pid);
+        known.usages.insert(pid, None);
+    }
+
+    /// Records a signal from home's kernel. Returns `false` if the guest already received a [synthesized
+    /// copy](Self::replaces).
+    pub fn is_news(&self, info: &[u8; INFO_BYTES]) -> bool {
+        let Some((pid, code)) = news_of_child(info) else {
+            return true;
+        };
+        lock(&self.known).signalled.insert(pid, (code, false)) != Some((code, true))
+    }
+
+    /// Returns whether to send the guest this synthesized `SIGCHLD`, replacing one that the kernel dropped
+    /// because another was pending.
+    pub fn replaces(&self, info: &[u8; INFO_BYTES]) -> bool {
+        let Some((pid, code)) = news_of_child(info) else {
+            return false;
+        };
+        let signalled = &mut lock(&self.known).signalled;
+        let is_told = signalled.get(&pid).is_some_and(|(told, _)| *told == code);
+        if !is_told {
+            signalled.insert(pid, (code, true));
+        }
+        !is_told
+    }
+
+    /// Returns the pids of all children not yet reaped.
+    pub fn known(&self) -> Vec<u32> {
+        lock(&self.known).usages.keys().copied().collect()
+    }
+
+    /// Records the resource usage of a child that is about to exit.
+    pub fn ended(&self, pid: u32, usage: Usage) {
+        let mut known = lock(&self.known);
+        if let Some(slot) = known.usages.get_mut(&pid) {
+            *slot = Some(usage);
+        }
+        drop(known);
+        self.changed.notify_all();
+    }
+
+    /// Forgets a child that has migrated home, since no usage report will arrive for it.
+    pub fn is_home(&self, pid: u32) {
+        lock(&self.known).usages.remove(&pid);
+        self.changed.notify_all();
+    }
+
+    /// Hides child `pid` from the guest. Returns `false` if it is not a child.
+    pub fn hide(&self, pid: u32) -> bool {
+        let mut known = lock(&self.known);
+        let is_child = known.usages.remove(&pid).is_some();
+        if is_child {
+            known.hidden.insert(pid);
+        }
+        is_child
+    }
+
+    fn is_hidden(&self, pid: u32) -> bool {
+        lock(&self.known).hidden.contains(&pid)
+    }
+
+    /// Returns whether the usage report for child `pid` is still outstanding.
+    fn is_untold(&self, pid: u32) -> bool {
+        matches!(lock(&self.known).usages.get(&pid), Some(None))
+    }
+
+    /// Removes a reaped child and, if it was a deputy, returns its guest's usage. Waits up to `USAGE_WAIT`
+    /// for the report.
+    fn reap(&self, pid: u32) -> Option<Usage> {
+        let mut known = lock(&self.known);
+        known.signalled.remove(&pid);
+        if !known.usages.contains_key(&pid) {
+            return None;
+        }
+        let waiting = |known: &mut Known| matches!(known.usages.get(&pid), Some(None));
+        let (mut known, _) = self
+            .changed
+            .wait_timeout_while(known, USAGE_WAIT, waiting)
+            .unwrap_or_else(PoisonError::into_inner);
+        let usage = known.usages.remove(&pid).flatten()?;
+        known.reaped.add(&usage);
+        Some(usage)
+    }
+
+    /// Removes a child whose exit the guest already knows of. Returns `false` if `pid` is not a child.
+    fn take(&self, pid: u32) -> bool {
+        let mut known = lock(&self.known);
+        known.signalled.remove(&pid);
+        let Some(usage) = known.usages.remove(&pid) else {
+            return false;
+        };
+        known.reaped.add(&usage.unwrap_or_default());
+        true
+    }
+
+    /// Writes the total usage of reaped children into a `struct rusage`.
+    pub fn add_reaped_usage(&self, bytes: &mut [u8]) {
+        put_usage(bytes, &lock(&self.known).reaped);
+    }
+
+    /// Writes the total CPU times of reaped children into a `struct tms`.
+    pub fn put_reaped_times(&self, bytes: &mut [u8]) {
+        let reaped = lock(&self.known).reaped;
+        // Ticks are 1/100 s on x86-64.
+        for (offset, micros) in [(16, reaped.user_us), (24, reaped.system_us)] {
+            if let Some(place) = bytes.get_mut(offset..offset + 8) {
+                place.copy_from_slice(&(micros / 10_000).to_le_bytes());
+            }
+        }
+    }
+}
+
+/// Returns the child's pid and `si_code` if `info` is a kernel-generated `SIGCHLD`.
+pub(crate) fn news_of_child(info: &[u8; INFO_BYTES]) -> Option<(u32, i32)> {
+    let word = |at: usize| {
+        info[at..]
+            .first_chunk()
+            .map_or(0, |word| i32::from_ne_bytes(*word))
+    };
+    (word(0) == libc::SIGCHLD && word(8) > 0).then(|| (word(16) as u32, word(8)))
+}
+
+/// Writes a `struct rusage`.
+fn put_usage(bytes: &mut [u8], usage: &Usage) {
+    if let Some(place) = bytes.first_chunk_mut() {
+        *place = usage.to_rusage();
+    }
+}
+
+/// A `wait4` or `waitid` call in progress.
+struct Wait {
+    call: Prepared,
+    /// The wait options that the guest passed.
+    options: u64,
+    /// Argument indices of the options, the status or siginfo, and the rusage.
+    places: (usize, usize, usize),
+}
+
+/// The result of one attempt to wait for a child.
+enum Found {
+    /// No child has changed state yet.
+    Nothing,
+    /// A return value that can be sent unchanged.
+    Result(i64),
+    /// The return value and the pid of a child that was reaped.
+    Ended(i64, u32),
+    /// The call returned a child that is hidden from the guest.
+    Hidden,
+}
+
+impl Wait {
+    fn new(mut call: Prepared) -> Self {
+        let places = if call.number() == nr::WAIT4 {
+            call.provide_memory(1, 4);
+            (2, 1, 3)
+        } else {
+            call.provide_memory(2, INFO_BYTES);
+            (3, 2, 4)
+        };
+        Self {
+            options: call.register(places.0),
+            places,
+            call,
+        }
+    }
+
+    /// Sets up the next attempt, adding `more` to the guest's options.
+    fn prepare(&mut self, more: i32) {
+        self.call
+            .set_register(self.places.0, self.options | more as u32 as u64);
+        if let (nr::WAITID, Some(info)) = (self.call.number(), self.call.memory(2)) {
+            info[16..20].fill(0);
+        }
+    }
+
+    /// Classifies the return value of one wait attempt.
+    fn judge(&mut self, deputy: &Deputy, result: i64) -> Found {
+        if result < 0 {
+            return Found::Result(result);
+        }
+        let pid = match self.call.number() {
+            nr::WAIT4 => result as u32,
+            _ => self.word(16),
+        };
+        if pid == 0 {
+            return Found::Nothing;
+        }
+        if deputy.children.is_hidden(pid) {
+            return Found::Hidden;
+        }
+        match self.ended() {
+            true => Found::Ended(result, pid),
+            false => Found::Result(result),
+        }
+    }
+
+    /// Replies with a child's exit, after waiting for its resource usage.
+    fn answer_end(&mut self, deputy: &Deputy, id: u64, (result, pid): (i64, u32)) {
+        // The child has been reaped, so its pid may be reused.
+        let usage = deputy.children.reap(pid);
+        deputy.tell(0, &FromDeputy::Reaped { pid });
+        if let (Some(usage), Some(bytes)) = (usage, self.call.memory(self.places.2)) {
+            put_usage(bytes, &usage);
+        }
+        deputy.answer_call(id, result, &self.call);
+    }
+
+    fn word(&mut self, offset: usize) -> u32 {
+        let bytes = self.call.memory(self.places.1);
+        bytes
+            .and_then(|bytes| bytes[offset..].first_chunk::<4>().copied())
+            .map_or(0, u32::from_le_bytes)
+    }
+
+    /// Returns whether the call reaped the child: it has terminated and `WNOWAIT` was not set.
+    fn ended(&mut self) -> bool {
+        if self.call.number() == nr::WAIT4 {
+            let status = self.word(0) as i32;
+            return libc::WIFEXITED(status) || libc::WIFSIGNALED(status);
+        }
+        let code = self.word(8) as i32;
+        self.options & libc::WNOWAIT as u64 == 0
+            && [libc::CLD_EXITED, libc::CLD_KILLED, libc::CLD_DUMPED].contains(&code)
+    }
+}
+
+impl Deputy {
+    /// Reaps a child whose exit the guest already knows of. The child's deputy should be exiting now. If it
+    /// is stopped it is killed, since its status is never observed.
+    pub(crate) fn reap(&self, pid: u32) {
+        if self.children.take(pid) {
+            process::await_end(pid, ENDING_MAX);
+            process::kill_and_reap(pid);
+        }
+        self.tell(0, &FromDeputy::Reaped { pid });
+    }
+
+    /// Executes `wait4` or `waitid`, on a worker thread if it would block.
+    pub(crate) fn begin_wait(self: &Arc<Self>, id: u64, call: Prepared) {
+        let mut wait = Wait::new(call);
+        wait.prepare(libc::WNOHANG);
+        let result = wait.call.make(&Flag::default());
+        match wait.judge(self, result) {
+            Found::Result(result) => return self.answer_call(id, result, &wait.call),
+            Found::Ended(result, pid) if self.children.is_untold(pid) => {
+                // The main thread receives the usage report, so it must not block waiting for it.
+                let wait = Arc::new(Mutex::new(wait));
+                let own = Arc::clone(&wait);
+                let work =
+                    move |worker: &mut Worker<'_>| lock(&wait).answer_end(worker.deputy, id, (result, pid));
+                if self.employ(id, Box::new(work)).is_err() {
+                    lock(&own).answer_end(self, id, (result, pid));
+                }
+                return;
+            }
+            Found::Ended(result, pid) => return wait.answer_end(self, id, (result, pid)),
+            Found::Nothing if wait.options & libc::WNOHANG as u64 != 0 => {
+                return self.answer_call(id, 0, &wait.call);
+            }
+            Found::Nothing | Found::Hidden => {}
+        }
+        let work = move |worker: &mut Worker<'_>| {
+            let deputy = worker.deputy;
+            let result = loop {
+                wait.prepare(0);
+                let result = worker.wait(|flag| wait.call.make(flag));
+                match wait.judge(deputy, result) {
+                    Found::Result(EINTR) if !worker.cancelled() => {}
+                    Found::Result(result) => break result,
+                    Found::Ended(result, pid) => return wait.answer_end(deputy, id, (result, pid)),
+                    Found::Nothing => break 0,
+                    Found::Hidden => std::thread::yield_now(),
+                }
+            };
+            deputy.answer_call(id, result, &wait.call);
+        };
+        if let Err(errno) = self.employ(id, Box::new(work)) {
+            self.fail_call(id, errno);
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! Connects home to nodes.
+//!
+//! [`nodes`] opens a link and performs the handshake. [`login`] starts a node through ssh or another command.
+//! [`trust`] stores the keys of trusted nodes.
+
+mod hosts;
+pub mod incarnation;
+pub mod login;
+pub mod nodes;
+pub mod pending_sessions;
+pub mod trust;

@@ -1,0 +1,94 @@
+//! The last lines that a login's command has printed outside the bootstrap protocol.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, Read};
+use std::process::ChildStderr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::{lock, spawn};
+use afield_link::wire::presentable;
+
+/// Maximum number of output lines retained.
+const LINES_MAX: usize = 64;
+
+/// Maximum length of an output line. Longer lines are split.
+const LINE_BYTES_MAX: u64 = 4096;
+
+/// Maximum wait for the end of standard error after the command has closed its output.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A bounded log of a login command's output, shared with the thread that reads standard error.
+#[derive(Clone, Default)]
+pub struct Messages(Arc<Mutex<Log>>);
+
+#[derive(Default)]
+struct Log {
+    lines: VecDeque<String>,
+    /// Number of lines ever added.
+    count: u64,
+}
+
+impl Messages {
+    /// Collects the standard error of `command` in the background.
+    pub fn collect(&self, stderr: ChildStderr, command: &str) -> io::Result<()> {
+        let (messages, command) = (self.clone(), command.to_owned());
+        spawn("login", move || {
+            let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
+            while let Ok(1..) = reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+                let text = String::from_utf8_lossy(&line);
+                tracing::info!("{command}: {}", text.trim_end());
+                messages.add(&text);
+                line.clear();
+            }
+        })
+    }
+
+    /// Adds a line without its control characters, unless it is blank.
+    pub fn add(&self, line: &str) {
+        let line = presentable(line).trim().to_owned();
+        if line.is_empty() {
+            return;
+        }
+        let mut log = lock(&self.0);
+        if log.lines.len() == LINES_MAX {
+            log.lines.pop_front();
+        }
+        log.lines.push_back(line);
+        log.count += 1;
+    }
+
+    /// Returns the retained lines after the first `seen`, and the number of lines so far.
+    pub fn since(&self, seen: u64) -> (Vec<String>, u64) {
+        let log = lock(&self.0);
+        let unseen = log.count.saturating_sub(seen) as usize;
+        let lines = log.lines.iter().skip(log.lines.len().saturating_sub(unseen));
+        (lines.cloned().collect(), log.count)
+    }
+
+    /// Returns the retained text of a command that has ended.
+    pub fn final_text(&self) -> String {
+        let deadline = Instant::now() + DRAIN_TIME_MAX;
+        // The reading thread holds a reference until the end of the stream.
+        while Arc::strong_count(&self.0) > 1 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        self.since(0).0.join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_lines_are_retained() {
+        let messages = Messages::default();
+        messages.add(" \r\n");
+        assert_eq!(messages.since(0), (vec![], 0));
+        (1..=100).for_each(|number| messages.add(&format!("\x1b{number}\n")));
+        assert_eq!(messages.since(98), (vec!["99".into(), "100".into()], 100));
+        assert_eq!(messages.since(0).0.len(), LINES_MAX);
+        assert_eq!(messages.since(100), (vec![], 100));
+    }
+}

@@ -1,0 +1,421 @@
+//! Nodes reached through a login: ssh, or any command whose standard streams lead to a shell on a Linux
+//! machine (`docker exec -i`, `kubectl exec -i`, `srun`).
+//!
+//! Nothing needs to be installed remotely. This executable is copied there once, and the streams are then
+//! connected to a node daemon running under that account. Home and node exchange keys over this channel,
+//! which is as secure as the command. It then carries the same protocol as a TCP connection and is
+//! re-established in the same way if lost.
+//!
+//! The remote side runs one `sh` bootstrap script, passed to ssh as an argument and to other commands on
+//! standard input. The script prefixes its lines with [`MARK`] to distinguish them from other login output:
+//!
+//! | line | meaning |
+//! |---|---|
+//! | `shell` | the script has started |
+//! | `send` | the executable is missing; home must send it |
+//! | `send gzip` | like `send`, but home sends a line with the compressed size, then the compressed bytes |
+//! | `key` and a fingerprint | the node's key |
+//! | `ready` | the link protocol follows |
+//! | a keyword known to [`explained`], and details | the bootstrap failed for this reason |
+
+pub mod messages;
+mod program;
+pub mod ssh;
+pub mod waiters;
+
+use std::ffi::OsStr;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::daemon;
+use afield_link::secure::Fingerprint;
+use afield_proto::place::Shell;
+
+use messages::Messages;
+use program::Program;
+
+/// Prefix of each line that the bootstrap script prints.
+const MARK: &str = "afield-bootstrap ";
+
+/// Timeout for each line of the bootstrap script. A configured command's first line has none while a client
+/// is waiting.
+pub const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How often a pending login shows new messages and checks that it is still wanted.
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+
+/// Time that a cancelled command gets to withdraw its request before it is killed.
+pub const TERMINATE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Timeout for writing each chunk of the executable, and for the confirmation of the upload.
+const COPY_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Minimum upload rate for the executable. A slower upload times out.
+const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
+
+/// Maximum number of bytes of other output before a line of the bootstrap script.
+const WORDS_BYTES_MAX: usize = 64 << 10;
+
+/// Number of bytes uploaded between progress reports.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// The bootstrap script. It avoids single quotes, which will enclose it, and characters that a login shell
+/// other than `sh` might interpret. `@HASH@` and `@SIZE@` stand for the executable's hash and size, `@KEY@`
+/// for this home's key, and `@APART@` for the option that separates the daemon from those of other nodes.
+const SCRIPT: &str = r#"LC_ALL=C; export LC_ALL; umask 077;
+say() { echo "afield-bootstrap $*"; }; say shell;
+m="$(uname -s) $(uname -m)"; [ "$m" = "Linux x86_64" ] || { say machine "$m"; exit 0; };
+command -v sha256sum > /dev/null || { say tool sha256sum; exit 0; };
+d="${XDG_CACHE_HOME:-$HOME/.cache}/afield"; mkdir -p "$d" 2> /dev/null;
+[ -d "$d" ] && [ -w "$d" ] || { say cache "$d"; exit 0; };
+f="$d/node-@HASH@"; sum() { sha256sum 2> /dev/null < "$1" | cut -c 1-64; };
+if [ -f "$f" ] && [ "$(sum "$f")" = @HASH@ ]; then :; else
+t="$f.$$"; if command -v gzip > /dev/null; then
+say send gzip; read -r n; head -c "$n" | gzip -dc > "$t" 2> /dev/null;
+else say send; head -c @SIZE@ > "$t" 2> /dev/null;
+fi || { rm -f "$t"; say room "$d"; exit 0; };
+[ "$(sum "$t")" = @HASH@ ] || { rm -f "$t"; say copy "$d"; exit 0; };
+chmod 700 "$t"; mv -f "$t" "$f" || { rm -f "$t"; say cache "$d"; exit 0; };
+fi;
+"$f" version > /dev/null 2>&1 || { rm -f "$f"; say execute "$d"; exit 0; };
+exec "$f" node --bridge @KEY@ @APART@"#;
+
+/// Converts an error line of the bootstrap script into a message for the user.
+fn explained(line: &str) -> String {
+    let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+    match word {
+        "machine" => format!(
+            "its machine is {rest}, and this program is for Linux x86_64: build afield there, and use `afield node`"
+        ),
+        "tool" => format!(
+            "it has no `{rest}`, which is needed to verify the copy of this program: install coreutils or busybox"
+        ),
+        "cache" => format!(
+            "{rest} cannot be created or written there: set XDG_CACHE_HOME in that account's environment to a writable directory"
+        ),
+        "room" => format!(
+            "{rest} has no space for a copy of this program: free some, or set XDG_CACHE_HOME in that account's environment"
+        ),
+        "copy" => format!("the copy of this program in {rest} is corrupt: try again"),
+        "execute" => format!(
+            "a program in {rest} cannot be executed there (is it mounted `noexec`?): set XDG_CACHE_HOME in that account's \
+             environment to a directory where it can"
+        ),
+        "failed" => format!("it failed to start there: {rest}"),
+        _ => format!("an unexpected answer: {line}"),
+    }
+}
+
+/// The reason why a login did not produce a node.
+#[derive(Debug)]
+pub struct Refusal {
+    /// Description of the failure and a suggested remedy.
+    pub why: String,
+    /// The login needs interactive input from the user.
+    pub asks: bool,
+}
+
+impl From<String> for Refusal {
+    fn from(why: String) -> Self {
+        Self { why, asks: false }
+    }
+}
+
+/// Upload progress callback, called with the bytes sent and the total.
+pub type Progress<'a> = &'a dyn Fn(u64, u64);
+
+/// Inspects the messages of a pending login. An error cancels the login.
+type Poll<'a> = &'a dyn Fn(&Messages) -> Result<(), String>;
+
+/// Builds the error for a failed login from the command's final output.
+type Failed = Box<dyn Fn(&str) -> Refusal + Send>;
+
+/// A prepared login command that will carry a session's connection. The command dies with the thread that
+/// starts it, so that thread must live as long as the agent.
+pub struct Login {
+    command: Command,
+    stream: TcpStream,
+    program: Program,
+    /// The bootstrap script to write to standard input; empty if it is passed as an argument.
+    script: String,
+    name: String,
+    failed: Failed,
+}
+
+/// A login connection during the bootstrap, before it becomes a link.
+pub struct Copying {
+    stream: TcpStream,
+    program: Program,
+    failed: Failed,
+    pub messages: Messages,
+}
+
+/// Builds a command that runs with the job's `environment` and is looked up in its `PATH`.
+fn of_user(program: &str, environment: &[Vec<u8>]) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear();
+    for pair in environment {
+        if let Some(end) = pair.iter().position(|byte| *byte == b'=') {
+            command.env(
+                OsStr::from_bytes(&pair[..end]),
+                OsStr::from_bytes(&pair[end + 1..]),
+            );
+        }
+    }
+    command
+}
+
+impl Login {
+    /// Prepares a login through a configured command that provides a shell.
+    pub fn by_shell(shell: &Shell, environment: &[Vec<u8>], home: Fingerprint) -> io::Result<Self> {
+        let program = Program::own()?;
+        // Two commands may reach different machines that have the same files and host name.
+        let mut hasher = DefaultHasher::new();
+        (&shell.words, shell.instance).hash(&mut hasher);
+        let apart = format!("--apart {:016x}", hasher.finish());
+        let script = program.script(home, &apart) + "\n";
+        let (name, arguments) = shell
+            .words
+            .split_first()
+            .ok_or_else(|| io::Error::other("the node's command is empty"))?;
+        let mut command = of_user(name, environment);
+        command.args(arguments);
+        command.env("AFIELD_INSTANCE", shell.instance.to_string());
+        // Without this variable or `--unbuffered`, srun holds back partial lines and the link stalls.
+        command.env("SLURM_UNBUFFEREDIO", "1");
+        let shown = abbreviated(shell);
+        let failed = move |words: &str| shell_failed(&shown, words);
+        Self::new(command, program, script, Box::new(failed))
+    }
+
+    fn new(mut command: Command, program: Program, script: String, failed: Failed) -> io::Result<Self> {
+        let (ours, theirs) = connected_pair()?;
+        let input: OwnedFd = theirs.into();
+        let output = input.try_clone()?;
+        command
+            .stdin(Stdio::from(input))
+            .stdout(Stdio::from(output))
+            .stderr(Stdio::piped());
+        daemon::end_with_starter(&mut command);
+        Ok(Self {
+            name: command.get_program().to_string_lossy().into_owned(),
+            command,
+            stream: ours,
+            program,
+            script,
+            failed,
+        })
+    }
+
+    /// Spawns the login command and sends it the bootstrap script.
+    pub fn start(mut self) -> io::Result<(Child, Copying)> {
+        let name = &self.name;
+        let mut child = self.command.spawn().map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other(match name.as_str() {
+                "ssh" => "there is no program `ssh` in PATH: install OpenSSH's client".to_owned(),
+                _ => format!("there is no program `{name}` in PATH"),
+            }),
+            _ => io::Error::new(error.kind(), format!("{name}: {error}")),
+        })?;
+        let messages = Messages::default();
+        if let Some(stderr) = child.stderr.take() {
+            messages.collect(stderr, name)?;
+        }
+        // The script fits in any socket buffer. If the write fails, the command's output explains why.
+        let _ = self.stream.write_all(self.script.as_bytes());
+        let copying = Copying {
+            stream: self.stream,
+            program: self.program,
+            failed: self.failed,
+            messages,
+        };
+        Ok((child, copying))
+    }
+}
+
+/// Formats the command for messages, truncating a script after its first line.
+pub fn abbreviated(shell: &Shell) -> String {
+    let command = shell.to_string();
+    match command.split_once('\n') {
+        Some((first, _)) => format!("{first} ..."),
+        None => command,
+    }
+}
+
+/// Builds the error for a command that exited without providing a shell, from its last output.
+fn shell_failed(command: &str, words: &str) -> Refusal {
+    let why = match last_lines(words) {
+        shown if shown.is_empty() => format!("`{command}` exited silently and gave no shell"),
+        shown => format!("`{command}` gave no shell: {shown}"),
+    };
+    why.into()
+}
+
+fn last_lines(words: &str) -> String {
+    let lines: Vec<&str> = words
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+        .collect();
+    lines[lines.len().saturating_sub(2)..].join("; ")
+}
+
+/// Creates a connected pair of loopback TCP sockets, the type that links use. Other processes' connections
+/// are rejected by their source address.
+fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let ours = TcpStream::connect(listener.local_addr()?)?;
+    let expected = ours.local_addr()?;
+    loop {
+        let (theirs, address) = listener.accept()?;
+        if address == expected {
+            ours.set_nodelay(true)?;
+            theirs.set_nodelay(true)?;
+            return Ok((ours, theirs));
+        }
+    }
+}
+
+impl Copying {
+    /// Waits until the command gives a shell. `poll` is called periodically and can end the wait.
+    pub fn await_shell(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<(), Refusal> {
+        match self.line(deadline, poll)?.as_str() {
+            "shell" => Ok(()),
+            other => Err(explained(other).into()),
+        }
+    }
+
+    /// Starts the node through the shell. Returns the stream to its daemon, and the daemon's key.
+    pub fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint), Refusal> {
+        let mut line = self.line_within(LOGIN_TIME_MAX)?;
+        if let "send" | "send gzip" = line.as_str() {
+            // If the upload fails, the script's next line gives the reason.
+            let bytes = self.copy(line != "send", progress).unwrap_or(0);
+            // Much of the data may still be in flight.
+            let arrives = Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
+            line = self.line_within(COPY_TIME_MAX + arrives)?;
+        }
+        let key = match line.strip_prefix("key ").map(str::parse) {
+            Some(Ok(key)) => key,
+            _ => return Err(explained(&line).into()),
+        };
+        line = self.line_within(LOGIN_TIME_MAX)?;
+        if line != "ready" {
+            return Err(explained(&line).into());
+        }
+        let free = self
+            .stream
+            .set_read_timeout(None)
+            .and_then(|()| self.stream.set_write_timeout(None));
+        free.map_err(|error| error.to_string())?;
+        Ok((self.stream, key))
+    }
+
+    /// Uploads the executable and returns the number of bytes sent.
+    fn copy(&mut self, compressed: bool, progress: Progress<'_>) -> io::Result<u64> {
+        self.stream.set_write_timeout(Some(COPY_TIME_MAX))?;
+        let bytes = self.program.read(compressed)?;
+        if compressed {
+            writeln!(self.stream, "{}", bytes.len())?;
+        }
+        let mut sent = 0;
+        for piece in bytes.chunks(PIECE_BYTES) {
+            progress(sent, bytes.len() as u64);
+            self.stream.write_all(piece)?;
+            sent += piece.len() as u64;
+        }
+        progress(sent, bytes.len() as u64);
+        Ok(sent)
+    }
+
+    fn line_within(&mut self, time_max: Duration) -> Result<String, Refusal> {
+        self.line(Some(Instant::now() + time_max), &|_| Ok(()))
+    }
+
+    /// Reads the bootstrap script's next line without consuming anything after it. Other output is retained,
+    /// as it may explain a failure.
+    fn line(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<String, Refusal> {
+        let mut line = Vec::new();
+        let mut said = 0;
+        let mut polled = Instant::now();
+        loop {
+            let now = Instant::now();
+            if deadline.is_some_and(|deadline| now >= deadline) {
+                return Err("the login timed out".to_owned().into());
+            }
+            if now - polled >= POLL_PERIOD / 2 {
+                poll(&self.messages)?;
+                polled = now;
+            }
+            let mut byte = [0];
+            let got = self
+                .stream
+                .set_read_timeout(Some(POLL_PERIOD))
+                .and_then(|()| self.stream.read(&mut byte));
+            match got {
+                Ok(0) => return Err((self.failed)(&self.messages.final_text())),
+                // The command exited without reading all its input.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {
+                    return Err((self.failed)(&self.messages.final_text()));
+                }
+                Ok(_) if byte[0] == b'\n' => {
+                    let text = String::from_utf8_lossy(&line).into_owned();
+                    // A prompt or terminal title may precede the marker. A terminal may also echo the script
+                    // itself.
+                    if let Some((_, words)) = text.split_once(MARK)
+                        && !words.starts_with('$')
+                    {
+                        return Ok(afield_link::wire::presentable(words));
+                    }
+                    self.messages.add(&text);
+                    line.clear();
+                }
+                Ok(_) => line.push(byte[0]),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                    continue;
+                }
+                Err(error) => return Err(error.to_string().into()),
+            }
+            said += 1;
+            if said > WORDS_BYTES_MAX {
+                return Err("the login produced too much output".to_owned().into());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_script_can_stand_between_quotes() {
+        assert!(!SCRIPT.contains(['\'', '!', '\\']));
+        for line in SCRIPT.lines() {
+            assert!(
+                line.ends_with([';', '"'])
+                    || line.ends_with("else")
+                    || line.ends_with("then")
+                    || line.ends_with("@APART@"),
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn failures_are_explained() {
+        assert!(explained("machine Linux aarch64").contains("Linux aarch64"));
+        assert!(explained("nonsense").contains("unexpected"));
+        let said = shell_failed("docker exec -i box sh", "a\nNo such container: box\n").why;
+        assert_eq!(
+            said,
+            "`docker exec -i box sh` gave no shell: a; No such container: box"
+        );
+    }
+}

@@ -1,0 +1,292 @@
+//! The clients that wait for a login to the same node.
+//!
+//! A command such as `srun` may take hours to give a shell. One thread at a time runs the login. It continues while any client still
+//! waits, so interrupting the first job does not cost the others their place in the batch queue, and every client sees the command's
+//! messages.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+use afield_proto::channel;
+use afield_proto::messages::{Answer, ToDeputy};
+use afield_proto::place::Place;
+use afield_proto::reports::Progress;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::messages::Messages;
+use super::{LOGIN_TIME_MAX, POLL_PERIOD, TERMINATE_TIME_MAX};
+
+/// A command's messages are shown once it has taken this long. A quick login stays silent.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+
+/// A command that prints nothing is reported after this time.
+const SILENT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A client that needs a node.
+pub trait Requester: Send + Sync {
+    /// Returns whether the client is still connected.
+    fn is_waiting(&self) -> bool;
+
+    /// Shows the user why the node is not ready. Must not block.
+    fn show(&self, text: String);
+
+    /// Shows how much of this program has been copied to the node. Must not block.
+    fn show_copy(&self, _sent: u64, _total: u64) {}
+}
+
+/// The client connection of `afield run` or `afield move`.
+pub struct Client {
+    socket: OwnedFd,
+    is_move: bool,
+}
+
+impl Client {
+    /// Wraps a client that starts a job. Returns `None` if the agent is out of descriptors.
+    pub fn of_job(socket: BorrowedFd<'_>) -> Option<Arc<dyn Requester>> {
+        Self::duplicate(socket, false)
+    }
+
+    /// Wraps a client that migrates a process. Returns `None` if the agent is out of descriptors.
+    pub fn of_move(socket: BorrowedFd<'_>) -> Option<Arc<dyn Requester>> {
+        Self::duplicate(socket, true)
+    }
+
+    fn duplicate(socket: BorrowedFd<'_>, is_move: bool) -> Option<Arc<dyn Requester>> {
+        let socket = socket.try_clone_to_owned().ok()?;
+        Some(Arc::new(Self { socket, is_move }))
+    }
+
+    fn is_ready(&self, events: PollFlags) -> bool {
+        let mut polls = [PollFd::new(&self.socket, events)];
+        poll(&mut polls, Some(&Timespec::default())).is_ok_and(|count| count > 0)
+    }
+
+    /// Sends a message, or drops it if the client is not reading: a stopped job must not delay the login for
+    /// others.
+    fn send(&self, message: &impl serde::Serialize) {
+        if self.is_ready(PollFlags::OUT) {
+            let _ = channel::send_control(self.socket.as_fd(), 0, message, None);
+        }
+    }
+}
+
+impl Requester for Client {
+    fn is_waiting(&self) -> bool {
+        !self.is_ready(PollFlags::RDHUP)
+    }
+
+    fn show(&self, text: String) {
+        match self.is_move {
+            true => self.send(&Answer::Moving(Progress::Waiting(text))),
+            false => self.send(&ToDeputy::Notice(text)),
+        }
+    }
+
+    fn show_copy(&self, sent: u64, total: u64) {
+        if !self.is_move {
+            self.send(&ToDeputy::Copying { sent, total });
+        }
+    }
+}
+
+/// The clients waiting for logins, by node and session index.
+#[derive(Default)]
+pub struct Logins {
+    nodes: Mutex<HashMap<(Place, u32), Weak<Waiters>>>,
+    stopping: Arc<AtomicBool>,
+}
+
+impl Logins {
+    /// Waits until no other thread is logging in to this node. Without a requester, the ordinary login
+    /// timeout also applies to a batch queue.
+    ///
+    /// # Errors
+    /// Returns the reason if the wait was abandoned.
+    pub fn take_turn(
+        &self,
+        key: (Place, u32),
+        requester: Option<Arc<dyn Requester>>,
+    ) -> Result<Turn, String> {
+        let waiters = {
+            let mut nodes = lock(&self.nodes);
+            let entry = nodes.entry(key).or_default();
+            entry.upgrade().unwrap_or_else(|| {
+                let waiters = Arc::new(Waiters {
+                    state: Mutex::default(),
+                    released: Condvar::new(),
+                    stopping: Arc::clone(&self.stopping),
+                });
+                *entry = Arc::downgrade(&waiters);
+                waiters
+            })
+        };
+        let id = waiters.enter(requester)?;
+        Ok(Turn { waiters, id })
+    }
+
+    fn all(&self) -> Vec<Arc<Waiters>> {
+        lock(&self.nodes).values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Whether any client waits for a node.
+    pub fn is_busy(&self) -> bool {
+        !self.all().is_empty()
+    }
+
+    /// Cancels the commands that have not given a shell yet, and waits until they have withdrawn their requests.
+    pub fn stop(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+        let deadline = Instant::now() + 2 * POLL_PERIOD + TERMINATE_TIME_MAX;
+        for waiters in self.all() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let state = lock(&waiters.state);
+            drop(
+                waiters
+                    .released
+                    .wait_timeout_while(state, left, |state| state.is_pending),
+            );
+        }
+    }
+}
+
+/// The clients that wait for one node.
+pub struct Waiters {
+    state: Mutex<State>,
+    /// Signalled when a thread finishes its login attempt.
+    released: Condvar,
+    stopping: Arc<AtomicBool>,
+}
+
+#[derive(Default)]
+struct State {
+    /// A thread is currently logging in.
+    is_taken: bool,
+    /// The running login command has not provided a shell yet.
+    is_pending: bool,
+    waiters: HashMap<u64, Waiter>,
+    last_id: u64,
+}
+
+struct Waiter {
+    requester: Option<Arc<dyn Requester>>,
+    since: Instant,
+    /// Number of the current command's messages that this client has seen; `None` until it has been shown
+    /// anything.
+    seen: Option<u64>,
+}
+
+impl State {
+    /// Returns an error if this waiter no longer wants the node.
+    fn check(&self, waiter: &Waiter) -> Result<(), String> {
+        match &waiter.requester {
+            Some(requester) if !requester.is_waiting() => Err("the wait was interrupted".to_owned()),
+            None if self.is_pending && waiter.since.elapsed() > LOGIN_TIME_MAX => {
+                Err(format!("no shell within {} s", LOGIN_TIME_MAX.as_secs()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_id(&self, id: u64) -> Result<(), String> {
+        self.waiters.get(&id).map_or(Ok(()), |waiter| self.check(waiter))
+    }
+}
+
+impl Waiters {
+    /// Registers a waiter and blocks until it has the exclusive right to log in.
+    fn enter(&self, requester: Option<Arc<dyn Requester>>) -> Result<u64, String> {
+        let mut state = lock(&self.state);
+        state.last_id += 1;
+        let id = state.last_id;
+        let waiter = Waiter {
+            requester,
+            since: Instant::now(),
+            seen: None,
+        };
+        state.waiters.insert(id, waiter);
+        while state.is_taken {
+            let woken = self.released.wait_timeout(state, POLL_PERIOD);
+            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+            if let Err(why) = state.check_id(id) {
+                state.waiters.remove(&id);
+                return Err(why);
+            }
+        }
+        state.is_taken = true;
+        Ok(id)
+    }
+
+    /// Records whether a running login command has yet to provide a shell.
+    pub fn set_pending(&self, is_pending: bool) {
+        lock(&self.state).is_pending = is_pending;
+    }
+
+    /// Returns an error if the login is no longer wanted.
+    pub fn check(&self) -> Result<(), String> {
+        if self.stopping.load(Ordering::Relaxed) {
+            return Err("the agent was stopped".to_owned());
+        }
+        let state = lock(&self.state);
+        let checks = state.waiters.values().map(|waiter| state.check(waiter));
+        checks.reduce(Result::or).unwrap_or(Ok(()))
+    }
+
+    /// Shows each waiter the messages of `command` that it has not seen.
+    pub fn show_messages(&self, node: &str, command: &str, messages: &Messages) {
+        for waiter in lock(&self.state).waiters.values_mut() {
+            let waited = waiter.since.elapsed();
+            let Some(requester) = waiter.requester.as_ref().filter(|_| waited >= QUIET_TIME) else {
+                continue;
+            };
+            let (mut lines, count) = messages.since(waiter.seen.unwrap_or(0));
+            if lines.is_empty() && waiter.seen.is_none() && waited >= SILENT_TIME_MAX {
+                lines.push(format!("waiting for `{command}` to give a shell"));
+            }
+            for line in lines {
+                requester.show(format!("node {node}: {line}"));
+                waiter.seen = Some(count);
+            }
+        }
+    }
+
+    /// Reports the executable's upload progress to all waiters.
+    pub fn show_copy(&self, sent: u64, total: u64) {
+        let state = lock(&self.state);
+        let requesters = state.waiters.values().flat_map(|waiter| &waiter.requester);
+        requesters.for_each(|requester| requester.show_copy(sent, total));
+    }
+}
+
+/// The exclusive right to log in to a node.
+pub struct Turn {
+    waiters: Arc<Waiters>,
+    id: u64,
+}
+
+impl Turn {
+    /// All clients that wait for this node.
+    pub fn waiters(&self) -> Weak<Waiters> {
+        Arc::downgrade(&self.waiters)
+    }
+
+    /// Returns an error if this thread's own client has gone while the login continued for others.
+    pub fn check(&self) -> Result<(), String> {
+        lock(&self.waiters.state).check_id(self.id)
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut state = lock(&self.waiters.state);
+        state.waiters.remove(&self.id);
+        state.is_taken = false;
+        state.is_pending = false;
+        // The next login runs another command.
+        state.waiters.values_mut().for_each(|waiter| waiter.seen = None);
+        self.waiters.released.notify_all();
+    }
+}

@@ -1,0 +1,502 @@
+//! Establishes connections to nodes.
+
+use std::io;
+use std::net::TcpStream;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_export::mounts::Told;
+use afield_link::byte_stream::ByteStream;
+use afield_link::carrier::{Carrier, GreetingError, Redial};
+use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
+use afield_link::fd_channel::FdChannel;
+use afield_link::frame::Kind;
+use afield_link::preamble::{self, PreambleError, SessionId};
+use afield_link::resume::Limits;
+use afield_link::secure::files::FileError;
+use afield_link::secure::{self, Fingerprint, Identity, SecureError, SecureStream};
+use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
+use afield_link::sys::Area;
+use afield_link::upgrade::{self, Side};
+use afield_link::wire::{self, Hello, MountPoint, Welcome};
+use afield_link::{PROTOCOL, packets};
+use afield_proto::channel;
+use afield_rpc::{BindError, endpoint};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use rustix::time::{ClockId, clock_gettime};
+use thiserror::Error;
+use tracing::debug;
+
+use crate::hosts;
+use crate::incarnation::Incarnation;
+use crate::pending_sessions::{Making, Makings};
+
+/// Connect timeout for each of a node's addresses.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Connect timeout for a reconnect. It is shorter because further attempts follow.
+const REDIAL_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Timeout for mutual authentication.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Timeout for a node's `Welcome` frame, which it sends after creating its sandbox.
+const WELCOME_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// An error connecting to a node.
+#[derive(Debug, Error)]
+pub enum NodeError {
+    /// Name resolution or the connection failed.
+    #[error("cannot reach node {node}: {source}")]
+    Unreachable {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The error from the kernel or resolver.
+        source: io::Error,
+    },
+    /// The embedded node could not be started.
+    #[error("cannot start the embedded node: {0}")]
+    Embedded(io::Error),
+    /// The agent is shutting down.
+    #[error("the agent is shutting down")]
+    Ends,
+    /// This home's key could not be loaded or created.
+    #[error("this home's key: {0}")]
+    Key(#[from] FileError),
+    /// The node's key differs from the one trusted under its name.
+    #[error(
+        "node {node} has an untrusted key: its key is {found}, not {expected}{}. Either another host is \
+         impersonating it, or it has a new key; if its owner confirms that, run `afield trust remove NAME` \
+         and `afield trust add NAME ADDRESS {found}`",
+        near_miss(found, expected)
+    )]
+    OtherKey {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The key that the node presented.
+        found: Fingerprint,
+        /// The trusted key.
+        expected: Fingerprint,
+    },
+    /// The TLS handshake failed.
+    #[error("node {node} does not answer as a node: {source}")]
+    Insecure {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The underlying TLS error.
+        source: SecureError,
+    },
+    /// The peer did not send a valid node preamble.
+    #[error("node {node} does not answer as a node: {source}")]
+    NoPreamble {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The underlying preamble error.
+        source: PreambleError,
+    },
+    /// The login through ssh or another command failed.
+    #[error("node {node}: {why}")]
+    Login {
+        /// The node's name as the user gave it.
+        node: String,
+        /// Description of the failure and a suggested remedy.
+        why: String,
+        /// The login needs interactive input from the user.
+        asks: bool,
+    },
+    /// The embedded node exited before completing the handshake.
+    #[error("the embedded node ended before it was ready (the agent's log may say why: {log})")]
+    EmbeddedEnded {
+        /// Path of the agent's log.
+        log: String,
+    },
+    /// The node uses a different protocol version.
+    #[error(
+        "node {node} speaks protocol {theirs}{version}, this home {PROTOCOL} (afield {ours}): {older}",
+        ours = env!("CARGO_PKG_VERSION"),
+        older = Side::Home.older(*theirs)
+    )]
+    Version {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The node's protocol version.
+        theirs: u32,
+        /// The node's afield version, formatted for the message; empty if unknown.
+        version: String,
+    },
+    /// The node rejected the session.
+    #[error("node {node} refuses: {why}")]
+    Refused {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The reason given by the node.
+        why: String,
+    },
+    /// The node lacks an RPC interface that home requires.
+    #[error("node {node}: {source}: {}", Side::Home.older_by_interface(source))]
+    Interface {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The interface mismatch.
+        source: BindError,
+    },
+    /// The peer does not follow the node protocol.
+    #[error("node {node} does not answer as a node: {source}")]
+    Strange {
+        /// The node's name as the user gave it.
+        node: String,
+        /// The underlying link error.
+        source: LinkError,
+    },
+}
+
+/// Returns a hint if two fingerprints are similar enough to suggest a typo.
+fn near_miss(found: &Fingerprint, expected: &Fingerprint) -> &'static str {
+    let (found, expected) = (found.to_string(), expected.to_string());
+    match found
+        .bytes()
+        .zip(expected.bytes())
+        .filter(|(a, b)| a != b)
+        .count()
+    {
+        0..=2 => " (the keys are so similar that the trusted one was mistyped)",
+        _ => "",
+    }
+}
+
+/// A link to a node after the handshake.
+#[derive(Debug)]
+pub struct Connection {
+    /// Reads frames from the node.
+    pub reader: Reader,
+    /// Writes frames to the node.
+    pub writer: Writer,
+    /// The node's handshake message.
+    pub welcome: Welcome,
+    /// The mounts of home that have been announced to the node.
+    pub told: Told,
+}
+
+/// A function that connects to a node daemon within a timeout. It returns the socket and the expected key, if
+/// known.
+pub type Reach = Box<dyn Fn(Duration) -> Result<(TcpStream, Option<Fingerprint>), NodeError> + Send + Sync>;
+
+/// Opens authenticated connections to one node daemon with this home's identity.
+struct Way {
+    name: String,
+    reach: Reach,
+    identity: Identity,
+}
+
+impl Way {
+    /// Opens an authenticated, encrypted connection for a session. Also returns the peer's key.
+    fn connect(
+        &self,
+        session: SessionId,
+        connect_time_max: Duration,
+    ) -> Result<(SecureStream, Fingerprint), NodeError> {
+        let node = || self.name.clone();
+        let unreachable = |source| NodeError::Unreachable { node: node(), source };
+        let (mut socket, expected) = (self.reach)(connect_time_max)?;
+        let limit = Some(HANDSHAKE_TIME_MAX);
+        socket.set_read_timeout(limit).map_err(unreachable)?;
+        socket.set_write_timeout(limit).map_err(unreachable)?;
+        preamble::ask(&mut socket, session).map_err(|error| match error {
+            PreambleError::Version { theirs, words } => NodeError::Version {
+                node: node(),
+                theirs,
+                version: match words.is_empty() {
+                    true => words,
+                    false => format!(" (afield {})", upgrade::version_in(&words)),
+                },
+            },
+            PreambleError::Refused(why) => NodeError::Refused { node: node(), why },
+            source => NodeError::NoPreamble { node: node(), source },
+        })?;
+        socket.set_read_timeout(None).map_err(unreachable)?;
+        socket.set_write_timeout(None).map_err(unreachable)?;
+        let insecure = |source| NodeError::Insecure { node: node(), source };
+        let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
+        let secured = match secure::connect(socket, &self.identity, expected, deadline) {
+            Err(SecureError::OtherKey { found, expected }) => {
+                return Err(NodeError::OtherKey {
+                    node: node(),
+                    found,
+                    expected,
+                });
+            }
+            other => other.map_err(insecure)?,
+        };
+        let peer = secured.peer;
+        let stream = SecureStream::new(secured).map_err(|error| insecure(error.into()))?;
+        Ok((stream, peer))
+    }
+
+    /// Reconnects an existing session.
+    fn again(&self, session: SessionId, deadline: Instant) -> Result<Arc<dyn ByteStream>, Redial> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        match self.connect(session, left.clamp(Duration::from_millis(1), REDIAL_TIME_MAX)) {
+            Ok((stream, _)) => Ok(Arc::new(stream)),
+            Err(
+                error @ (NodeError::Version { .. } | NodeError::Refused { .. } | NodeError::OtherKey { .. }),
+            ) => Err(Redial::Never(error.to_string())),
+            Err(NodeError::NoPreamble {
+                source: PreambleError::Unknown,
+                ..
+            }) => Err(Redial::Never("its session has ended".to_owned())),
+            Err(error) => Err(Redial::Later(error.to_string())),
+        }
+    }
+}
+
+/// Returns a TCP connector for the node daemon at `address`, whose key must be `expected`.
+pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> Reach {
+    let (address, name) = (address.to_owned(), name.to_owned());
+    Box::new(move |time_max| {
+        let socket = reach(&address, time_max).map_err(|source| NodeError::Unreachable {
+            node: name.clone(),
+            source: match source.kind() {
+                io::ErrorKind::ConnectionRefused => {
+                    let port = address.rsplit_once(':').map_or("PORT", |(_, port)| port);
+                    let why = format!(
+                        "nothing is listening on {address} (Connection refused): start `afield node --listen 0.0.0.0:{port}` there"
+                    );
+                    io::Error::new(source.kind(), why)
+                }
+                _ => source,
+            },
+        })?;
+        Ok((socket, expected))
+    })
+}
+
+/// Connects to a node daemon as the home `identity`. A lost connection may be re-established within `grace`.
+/// The session counts as pending until the returned guard is dropped.
+pub fn connect(
+    reach: Reach,
+    name: &str,
+    identity: Identity,
+    grace: Duration,
+    makings: &Arc<Makings>,
+) -> Result<(Connection, Making), NodeError> {
+    let way = Way {
+        name: name.to_owned(),
+        reach,
+        identity,
+    };
+    let (stream, _) = way.connect(SessionId::default(), CONNECT_TIME_MAX)?;
+    let making = makings.begin().ok_or(NodeError::Ends)?;
+    let limits = Limits {
+        grace,
+        ..Limits::default()
+    };
+    let dial = Box::new(move |session, deadline| way.again(session, deadline));
+    let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
+    let strange = |source: LinkError| NodeError::Strange {
+        node: name.to_owned(),
+        source,
+    };
+    let carrier =
+        Carrier::begin_at_home(Arc::new(stream), limits, dial, deadline).map_err(|error| match error {
+            GreetingError::Io(error) => strange(error.into()),
+            GreetingError::Protocol(error) => strange(error.into()),
+        })?;
+    carrier.keep().map_err(|error| strange(error.into()))?;
+    making.has_link(&carrier);
+    let stopped = carrier.clone();
+    // On failure there is no session that would shut the link down.
+    let connection = greet(Socket::Carried(carrier), name).inspect_err(|_| stopped.shutdown())?;
+    Ok((connection, making))
+}
+
+/// Connects to the coordination service that homes share on a node. Returns a socket that speaks its protocol
+/// for as long as this process runs.
+pub fn connect_to_hub(
+    address: &str,
+    name: &str,
+    expected: Fingerprint,
+    identity: Identity,
+) -> Result<OwnedFd, NodeError> {
+    let way = Way {
+        name: name.to_owned(),
+        reach: by_address(address, name, Some(expected)),
+        identity,
+    };
+    let (stream, _) = way.connect(SessionId::HUB, CONNECT_TIME_MAX)?;
+    let failed = |source| NodeError::Unreachable {
+        node: name.to_owned(),
+        source,
+    };
+    let (family, kind) = (AddressFamily::UNIX, SocketType::SEQPACKET);
+    let (ours, theirs) = rustix::net::socketpair(family, kind, SocketFlags::CLOEXEC, None)
+        .map_err(|errno| failed(errno.into()))?;
+    let stream: Arc<dyn ByteStream> = Arc::new(stream);
+    std::thread::Builder::new()
+        .spawn(move || packets::carry(&stream, theirs, packets::HOLDER_SILENCE_MAX))
+        .map_err(failed)?;
+    Ok(ours)
+}
+
+/// Fetches the key of the node listening at `address`, without starting a session.
+pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
+    let way = Way {
+        name: address.to_owned(),
+        reach: by_address(address, address, None),
+        identity: Identity::load_or_make(key)?,
+    };
+    Ok(way.connect(SessionId::default(), CONNECT_TIME_MAX)?.1)
+}
+
+/// Resolves `address` and connects to the first result that accepts.
+fn reach(address: &str, time_max: Duration) -> io::Result<TcpStream> {
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    for address in hosts::addresses(address)? {
+        match TcpStream::connect_timeout(&address, time_max) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+/// Both ends of an embedded node's link, with its side channels.
+pub struct EmbeddedLink {
+    pub ours: UnixStream,
+    pub theirs: OwnedFd,
+    /// Memory shared between the agent and the embedded node.
+    pub area: Option<OwnedFd>,
+    /// Home's end of the channel that passes connection descriptors.
+    pub fd_channel: FdChannel,
+}
+
+/// Creates an embedded node's link. The side channels' descriptors are sent first, with one byte each.
+///
+/// If the shared memory cannot be created, all data uses the link. This happens under a file size limit that
+/// the agent cannot raise, which also applies to memfds.
+pub fn embedded_link() -> io::Result<EmbeddedLink> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let area = match Area::create() {
+        Ok(area) => Some(area),
+        Err(error) => {
+            debug!("no memory is shared with the embedded node: {error}");
+            None
+        }
+    };
+    let (fd_channel, other) = FdChannel::pair()?;
+    channel::send_bytes(ours.as_fd(), &[0], area.as_ref().map(AsFd::as_fd))?;
+    channel::send_bytes(ours.as_fd(), &[0], Some(other.as_fd()))?;
+    Ok(EmbeddedLink {
+        ours,
+        theirs: theirs.into(),
+        area,
+        fd_channel,
+    })
+}
+
+/// Exchanges `Hello` and `Welcome` frames on a new link.
+pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
+    let strange = |source: LinkError| NodeError::Strange {
+        node: name.to_owned(),
+        source,
+    };
+    let (mut reader, writer) = stream::split(socket).map_err(|error| strange(error.into()))?;
+    reader
+        .set_timeout(Some(WELCOME_TIME_MAX))
+        .map_err(|error| strange(error.into()))?;
+    let told = Told::new();
+    let hello = wire::encode(&hello(told.points())).map_err(|error| strange(error.into()))?;
+    match writer.write_frame(Kind::Hello, 0, &[&hello]) {
+        // A node that closed the link may have sent a reason first.
+        Ok(()) | Err(LinkError::Unsendable) => {}
+        Err(error) => return Err(strange(error)),
+    }
+    let frame = match reader.read_frame() {
+        Ok(frame) => frame,
+        Err(LinkError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => {
+            return Err(strange(LinkError::Io(io::ErrorKind::TimedOut.into())));
+        }
+        Err(error) => return Err(strange(error)),
+    };
+    if frame.kind != Kind::Welcome {
+        return Err(strange(LinkError::Unexpected {
+            expected: Kind::Welcome,
+            got: frame.kind,
+        }));
+    }
+    let theirs = protocol_of(&frame.payload).map_err(|error| strange(error.into()))?;
+    let welcome: Result<Welcome, _> = wire::decode(&frame.payload);
+    if theirs != PROTOCOL {
+        return Err(NodeError::Version {
+            node: name.to_owned(),
+            theirs,
+            // Only the first two fields are the same in all versions.
+            version: postcard::take_from_bytes::<(u32, &str)>(&frame.payload).map_or_else(
+                |_| String::new(),
+                |((_, version), _)| format!(" (afield {})", wire::presentable(version)),
+            ),
+        });
+    }
+    let welcome = welcome.map_err(|error| strange(error.into()))?;
+    if let Some(why) = welcome.refusal {
+        return Err(NodeError::Refused {
+            node: name.to_owned(),
+            why: wire::presentable(&why),
+        });
+    }
+    endpoint::agree(&[&NODE_INTERFACE], &welcome.interfaces).map_err(|source| NodeError::Interface {
+        node: name.to_owned(),
+        source,
+    })?;
+    reader.set_timeout(None).map_err(|error| strange(error.into()))?;
+    Ok(Connection {
+        reader,
+        writer,
+        welcome,
+        told,
+    })
+}
+
+/// Decodes the protocol version, which is the first field of the handshake in all versions.
+fn protocol_of(payload: &[u8]) -> Result<u32, wire::WireError> {
+    let (protocol, _) = postcard::take_from_bytes(payload)?;
+    Ok(protocol)
+}
+
+/// Builds this home's handshake message.
+fn hello(mounts: Vec<MountPoint>) -> Hello {
+    let incarnation = Incarnation::ours();
+    let uname = rustix::system::uname();
+    let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
+    let now = |clock| {
+        let time = clock_gettime(clock);
+        time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+    };
+    Hello {
+        protocol: PROTOCOL,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        uid: rustix::process::getuid().as_raw(),
+        gid: rustix::process::getgid().as_raw(),
+        groups: rustix::process::getgroups()
+            .unwrap_or_default()
+            .iter()
+            .map(|group| group.as_raw())
+            .collect(),
+        uname: [
+            text(uname.sysname()),
+            text(uname.nodename()),
+            text(uname.release()),
+            text(uname.version()),
+            text(uname.machine()),
+            text(uname.domainname()),
+        ],
+        monotonic_ns: now(ClockId::Monotonic),
+        boottime_ns: now(ClockId::Boottime),
+        home: incarnation.home,
+        epoch: incarnation.epoch,
+        mounts,
+        interfaces: vec![HOME_INTERFACE.offer()],
+    }
+}

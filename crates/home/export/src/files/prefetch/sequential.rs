@@ -1,0 +1,478 @@
+//! Prefetches the files that follow an opened file in its directory. A program that reads files sequentially,
+//! such as a compiler reading headers, finds the next ones already open and their contents on the node.
+//!
+//! Programs traverse a directory either in listing order, which is also inode ID order, or in name order, as
+//! in shell globs. The prefetcher uses whichever order puts the opened file closely after the previous one.
+//!
+//! The window adapts to use. A request for a file just past the prefetched ones implies that they were read,
+//! and doubles the window; any other request halves it. Once sequential reading is established, opening a
+//! directory immediately prefetches its first files. At the end of a directory, prefetch continues in the
+//! next sibling if the previous sibling was also read, as in a tree search.
+//!
+//! The node reports which prefetched files were opened ([`FileService::opened_beside`]). They are added to
+//! the program's trace, so that its next start on a new node gets them immediately.
+//!
+//! In a small directory, opening a second file prefetches all files: a program that reads its data files,
+//! such as a locale's, in an arbitrary order needs most of them.
+
+use std::cmp::Ordering;
+use std::collections::{HashMap, HashSet};
+use std::ffi::CString;
+use std::sync::Arc;
+use std::time::Instant;
+
+use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReplyHeader};
+use afield_link::contents::PIECE_BYTES;
+use afield_link::prefetch::Item;
+use zerocopy::FromBytes;
+
+use super::round::Round;
+use super::traces::{Ask, Program, What};
+use super::{AGAIN, Answers, LATELY_MAX, PAYLOAD_BYTES, TRACES, is_due, lock};
+use crate::files::decode::Request;
+use crate::files::inodes::stat_descriptor;
+use crate::files::{FileService, READING};
+
+/// Initial prefetch window, in files. It grows up to `FILES_MAX`.
+const FILES_MIN: usize = 8;
+const FILES_MAX: usize = 256;
+
+/// Maximum number of entries in a directory that is prefetched completely.
+const FEW: usize = 32;
+
+/// Maximum distance between two files that still counts as sequential, since a program may read only files of
+/// one type.
+const BETWEEN_MAX: usize = 16;
+
+/// Window size from which opening a directory prefetches its files.
+const FILES_SURE: usize = 32;
+
+/// Maximum size of a prefetched file.
+const FILE_BYTES_MAX: u64 = 256 << 10;
+
+/// Byte limit per prefetch round; the last file may exceed it.
+const BYTES_MAX: usize = 512 << 10;
+
+/// Maximum number of entries considered per directory.
+const WITHIN_MAX: usize = 4096;
+
+/// Maximum number of prefetched files that are tracked until a guest opens them.
+const UNUSED_MAX: usize = 8192;
+
+/// The order in which a program traverses a directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Order {
+    /// `readdir` order.
+    #[default]
+    Listed,
+    /// Sorted by name, as in a shell glob.
+    Named,
+}
+
+/// Per-session state for detecting sequential opens of files.
+#[derive(Debug, Default)]
+pub(super) struct Reading {
+    /// Current prefetch window, in files.
+    window: usize,
+    order: Order,
+    /// For each directory, the last file requested or prefetched, and the time.
+    directories: HashMap<u64, (u64, Instant)>,
+    /// The most recent (directory, file) pair across all directories.
+    latest: Option<(u64, u64)>,
+    /// Directories from which more than one file was requested.
+    several: HashSet<u64>,
+    /// Prefetched files that no guest is known to have opened.
+    unused: HashMap<u64, Sent>,
+    /// Files in the window that were not prefetched, such as empty or large ones. Opening them does not
+    /// affect the window.
+    skipped: HashSet<u64>,
+}
+
+/// A prefetched file.
+#[derive(Debug)]
+struct Sent {
+    /// The program whose open triggered the prefetch.
+    program: Program,
+    path: Program,
+    pieces: u32,
+}
+
+impl Reading {
+    /// Returns the last file requested or prefetched in `directory`, unless that was too long ago or `file`
+    /// was skipped.
+    fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
+        let (last, since) = *self.directories.get(&directory)?;
+        let is_recent = now.duration_since(since) < AGAIN;
+        (is_recent && !self.skipped.contains(&file)).then_some(last)
+    }
+
+    /// Returns true if files in `directory` were recently requested or prefetched.
+    fn is_read(&self, directory: u64, now: Instant) -> bool {
+        let last = self.directories.get(&directory);
+        last.is_some_and(|(_, since)| now.duration_since(*since) < AGAIN)
+    }
+
+    /// Records an open request and returns the number of files to prefetch. `follows` is the order, if any,
+    /// in which the file follows the [last](Self::last) one.
+    fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
+        if self.directories.len() >= LATELY_MAX {
+            self.directories
+                .retain(|_, (_, since)| now.duration_since(*since) < AGAIN);
+        }
+        if self.directories.len() >= LATELY_MAX || self.skipped.remove(&file) {
+            return 0;
+        }
+        let is_first = self.last(directory, file, now).is_none();
+        self.sent(directory, file, now);
+        match follows {
+            Some(order) => {
+                self.order = order;
+                self.window = (2 * self.window).clamp(FILES_MIN, FILES_MAX);
+                self.window
+            }
+            None if is_first => match self.is_sure() {
+                true => self.window,
+                false => 0,
+            },
+            None => {
+                self.window /= 2;
+                0
+            }
+        }
+    }
+
+    /// Returns true for the second open request in a directory. Call before recording the request.
+    fn is_second(&mut self, directory: u64) -> bool {
+        if self.several.len() >= LATELY_MAX {
+            self.several.clear();
+        }
+        self.directories.contains_key(&directory) && self.several.insert(directory)
+    }
+
+    fn is_sure(&self) -> bool {
+        self.window >= FILES_SURE
+    }
+
+    /// Records a prefetched file.
+    fn expect(&mut self, node: u64, sent: Sent) {
+        if self.unused.len() >= UNUSED_MAX {
+            self.unused.clear();
+        }
+        self.unused.insert(node, sent);
+    }
+
+    /// Records a file in the window that was not prefetched.
+    fn skip(&mut self, node: u64) {
+        if self.skipped.len() >= UNUSED_MAX {
+            self.skipped.clear();
+        }
+        self.skipped.insert(node);
+    }
+
+    /// Records that the files of `directory` up to `last` have been sent.
+    fn sent(&mut self, directory: u64, last: u64, now: Instant) {
+        self.directories.insert(directory, (last, now));
+        self.latest = Some((directory, last));
+    }
+}
+
+impl FileService {
+    /// Prefetches the files likely to be opened next and passes them to `send`. Call before replying to a
+    /// read-only open of a file or directory.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `send`.
+    pub fn beside_early<E>(
+        &self,
+        program: Option<&Program>,
+        request: &[u8],
+        reply: &[u8],
+        mut send: impl FnMut(Answers) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let failed = ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0);
+        let Ok(mut request) = Request::new(request) else {
+            return Ok(());
+        };
+        if self.early.is_off() || failed {
+            return Ok(());
+        }
+        let node = request.header.node;
+        match Opcode::from_wire(request.header.opcode) {
+            Some(Opcode::Open) => {
+                let flags = request
+                    .record::<OpenRequest>()
+                    .map_or(u32::MAX, |open| open.flags);
+                let others = (libc::O_ACCMODE | libc::O_TRUNC) as u32 | OPEN_FOR_EXECUTION;
+                let directory = self.nodes.get(node).ok().and_then(|node| node.parent());
+                match directory.filter(|_| flags & others == libc::O_RDONLY as u32) {
+                    Some(directory) => {
+                        let now = Instant::now();
+                        let (last, latest, order) = {
+                            let reading = lock(&self.early.beside);
+                            (reading.last(directory, node, now), reading.latest, reading.order)
+                        };
+                        let order = match (last, latest) {
+                            (Some(last), _) => {
+                                follows(&self.within(directory, libc::S_IFREG), (last, node), order)
+                            }
+                            (None, Some(latest)) => self.goes_on(latest, (directory, node)).then_some(order),
+                            (None, None) => None,
+                        };
+                        let (is_second, count) = {
+                            let mut reading = lock(&self.early.beside);
+                            let is_second = reading.is_second(directory);
+                            (is_second, reading.opened(directory, node, now, order))
+                        };
+                        match is_second && self.nodes.within(directory, FEW + 1).len() <= FEW {
+                            true => self.send_beside(program, directory, (0, FEW), send),
+                            false => self.send_beside(program, directory, (node, count), send),
+                        }
+                    }
+                    None => Ok(()),
+                }
+            }
+            Some(Opcode::OpenDirectory) => {
+                self.walk_early(node, &mut send)?;
+                let count = {
+                    let reading = lock(&self.early.beside);
+                    if reading.is_sure() { reading.window } else { 0 }
+                };
+                self.send_beside(program, node, (0, count), send)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Prefetches up to `count` files that follow `after`, continuing into sibling directories. If `after` is
+    /// 0, starts at the first file and also sends the listing if needed.
+    fn send_beside<E>(
+        &self,
+        program: Option<&Program>,
+        mut directory: u64,
+        (mut after, mut count): (u64, usize),
+        mut send: impl FnMut(Answers) -> Result<(), E>,
+    ) -> Result<(), E> {
+        // A guest's `inotify` watch would see the opens.
+        if count == 0 || self.guests_see(READING) {
+            return Ok(());
+        }
+        let Some(mut round) = Round::new(self) else {
+            return Ok(());
+        };
+        loop {
+            if after == 0 && is_due(&self.early.listed, directory) {
+                round.list(directory);
+            }
+            count -= self.send_files(&mut round, program, directory, (after, count), &mut send)?;
+            if count == 0 || round.bytes >= BYTES_MAX {
+                break;
+            }
+            let next = self
+                .next_directory(directory)
+                .or_else(|| self.next_on_walk(directory));
+            let Some(next) = next else {
+                break;
+            };
+            round.open(next, Opcode::OpenDirectory, false);
+            (directory, after) = (next, 0);
+            count -= 1;
+        }
+        round.finish(send)
+    }
+
+    /// Prefetches files from one directory. Returns the number of files considered.
+    fn send_files<E>(
+        &self,
+        round: &mut Round<'_>,
+        program: Option<&Program>,
+        directory: u64,
+        (after, count): (u64, usize),
+        send: &mut impl FnMut(Answers) -> Result<(), E>,
+    ) -> Result<usize, E> {
+        let files = self.within_in_order(directory, libc::S_IFREG);
+        let at = files.iter().position(|(node, _)| *node == after);
+        let (mut last, mut looked) = (None, 0);
+        for (node, _) in files.into_iter().skip(at.map_or(0, |at| at + 1)).take(count) {
+            if round.bytes >= BYTES_MAX {
+                break;
+            }
+            match (round.beside(node), program) {
+                (None, _) => lock(&self.early.beside).skip(node),
+                (Some((path, pieces)), Some(program)) => {
+                    let program = Arc::clone(program);
+                    let sent = Sent {
+                        program,
+                        path,
+                        pieces,
+                    };
+                    lock(&self.early.beside).expect(node, sent);
+                }
+                (Some(_), None) => {}
+            }
+            (last, looked) = (Some(node), looked + 1);
+            if round.answers.payload.len() >= PAYLOAD_BYTES {
+                send(round.cut())?;
+            }
+        }
+        if let Some(last) = last {
+            lock(&self.early.beside).sent(directory, last, Instant::now());
+        }
+        Ok(looked)
+    }
+
+    /// Returns true if a tree walk has moved from the last file of one directory to the first file of
+    /// another.
+    fn goes_on(&self, (before, last): (u64, u64), (directory, file): (u64, u64)) -> bool {
+        let files = |directory| self.within_in_order(directory, libc::S_IFREG);
+        before != directory
+            && self.is_walked()
+            && files(directory).first().is_some_and(|(node, _)| *node == file)
+            && files(before).last().is_some_and(|(node, _)| *node == last)
+    }
+
+    /// Returns the next sibling directory, if files in the previous sibling were also read.
+    fn next_directory(&self, directory: u64) -> Option<u64> {
+        let parent = self.nodes.get(directory).ok()?.parent()?;
+        let all = self.within_in_order(parent, libc::S_IFDIR);
+        let at = all.iter().position(|(node, _)| *node == directory)?;
+        let (before, _) = all.get(at.checked_sub(1)?)?;
+        let was_read = lock(&self.early.beside).is_read(*before, Instant::now());
+        all.get(at + 1).filter(|_| was_read).map(|(node, _)| *node)
+    }
+
+    /// Returns a directory's known entries of type `kind`, in the detected traversal order.
+    pub(super) fn within_in_order(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
+        let mut all = self.within(directory, kind);
+        let order = lock(&self.early.beside).order;
+        all.sort_unstable_by(|one, other| order.compare(one, other));
+        all
+    }
+
+    /// Returns the IDs and names of a directory's known entries of type `kind`.
+    fn within(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
+        let mut within = self.nodes.within(directory, WITHIN_MAX);
+        within.retain(|node| node.identity.kind == kind);
+        within
+            .iter()
+            .filter_map(|node| Some((node.id, node.name()?)))
+            .collect()
+    }
+
+    /// Handles the node's report of files opened from its cache. Prefetched ones are added to their programs'
+    /// traces as opened and read.
+    pub fn opened_beside(&self, nodes: &[u64]) {
+        let mut reading = lock(&self.early.beside);
+        let mut traces = lock(&TRACES);
+        for sent in nodes.iter().filter_map(|node| reading.unused.remove(node)) {
+            let pieces = (0..sent.pieces).map(|piece| What::Pieces(piece, piece + 1));
+            for what in std::iter::once(What::Open { executes: false }).chain(pieces) {
+                let path = (*sent.path).into();
+                traces.add(&sent.program, Ask { path, what });
+            }
+        }
+    }
+}
+
+impl Order {
+    fn compare(self, one: &(u64, CString), other: &(u64, CString)) -> Ordering {
+        match self {
+            Self::Listed => one.0.cmp(&other.0),
+            Self::Named => one.1.cmp(&other.1),
+        }
+    }
+}
+
+/// Returns the order, if any, in which `file` closely follows `last`. Tries `used` first.
+fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> Option<Order> {
+    let find = |wanted| files.iter().find(|(node, _)| *node == wanted);
+    let (last, file) = (find(last)?, find(file)?);
+    let other = match used {
+        Order::Listed => Order::Named,
+        Order::Named => Order::Listed,
+    };
+    [used, other].into_iter().find(|order| {
+        let is_on_the_way =
+            |one: &&(u64, CString)| order.compare(last, one).is_lt() && order.compare(one, file).is_le();
+        (1..=BETWEEN_MAX).contains(&files.iter().filter(is_on_the_way).count())
+    })
+}
+
+impl Round<'_> {
+    /// Opens a file speculatively and has the node fetch any contents not included in the reply. On success,
+    /// returns the file's path and chunk count.
+    fn beside(&mut self, node: u64) -> Option<(Program, u32)> {
+        let size = self.files.descriptor(node).and_then(|way| stat_descriptor(&*way));
+        let Ok(size @ 1..=FILE_BYTES_MAX) = size.map(|stat| stat.stx_size) else {
+            return None;
+        };
+        let handle = self.open(node, Opcode::Open, false)?;
+        let end = size.div_ceil(PIECE_BYTES as u64) as u32;
+        if end > 1 {
+            self.push([node, 0], &Item::Pieces { node, first: 1, end });
+        }
+        // The inode has a cached descriptor while the file is open.
+        let path = self.files.path_of(node);
+        // Suspend the handle so that an unused open file does not affect other processes. It is reopened on
+        // the first read.
+        let _ = self.files.rest(handle, node);
+        Some((path?, end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_goes_ahead_while_it_is_used() {
+        let now = Instant::now();
+        let mut reading = Reading::default();
+        let mut next = 1;
+        let mut told = Vec::new();
+        for turn in 0..7 {
+            let follows = (turn > 0).then_some(Order::Listed);
+            let count = reading.opened(1, next, now, follows);
+            reading.sent(1, next + count as u64, now);
+            next += count as u64 + 1;
+            told.push(count);
+        }
+        assert_eq!(told, [0, 8, 16, 32, 64, 128, 256]);
+        // A new directory inherits the window.
+        assert_eq!(reading.opened(2, 5000, now, None), 256);
+        // Random access shrinks the window until prefetch stops.
+        let back: Vec<_> = (0..6).map(|_| reading.opened(1, 3, now, None)).collect();
+        assert_eq!((back, reading.window), (vec![0; 6], 4));
+        assert_eq!(reading.opened(3, 9000, now, None), 0);
+        assert_eq!(reading.opened(3, 9001, now + AGAIN, None), 0);
+        assert!(!reading.is_second(4));
+        reading.opened(4, 9100, now, None);
+        assert!(reading.is_second(4) && !reading.is_second(4));
+        // In a tree, the first file of a directory follows the last one of another.
+        assert_eq!(reading.opened(5, 9200, now, Some(Order::Listed)), 8);
+    }
+
+    #[test]
+    fn files_follow_as_they_are_listed_or_by_name() {
+        // Listed as 0, 1, 2 and so on.
+        let files: Vec<_> = (0..100)
+            .map(|node| (node, CString::new(format!("f{node}")).unwrap()))
+            .collect();
+        let order = |last, file, used| follows(&files, (last, file), used);
+        assert_eq!(order(3, 4, Order::Listed), Some(Order::Listed));
+        assert_eq!(
+            order(3, 4, Order::Named),
+            Some(Order::Named),
+            "f3, f30 to f39, f4"
+        );
+        assert_eq!(order(1, 10, Order::Listed), Some(Order::Listed));
+        assert_eq!(order(19, 2, Order::Listed), Some(Order::Named));
+        assert_eq!(
+            order(2, 19, Order::Listed),
+            None,
+            "too far, and before it by name"
+        );
+        assert_eq!(order(5, 5, Order::Named), None);
+        assert_eq!(order(500, 5, Order::Named), None, "it is gone");
+    }
+}

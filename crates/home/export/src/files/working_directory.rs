@@ -1,0 +1,239 @@
+//! Working directories.
+//!
+//! A deputy has the same working directory as its guest. The node's kernel sends an access check before
+//! changing directory; the session flags that request, so that home updates the deputy when it replies.
+//!
+//! A job starts in its shell's working directory even if no path resolves to it, because it was removed or an
+//! ancestor is not searchable. The node's kernel must still walk a path to it. Until the job's program is
+//! executed, its lookups are therefore answered from a path reconstructed from both ends ([`Starts`]).
+
+use std::collections::HashMap;
+use std::ffi::{CStr, CString};
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use afield_abi::fuse::{ACCESS_BEGINS, ACCESS_DIRECTORY, AccessRequest, ROOT_NODE};
+use rustix::fs::{Access, AtFlags};
+use rustix::io::Errno;
+
+use super::decode::Request;
+use super::inodes::{Identity, Node, Pin, open_path, stat_descriptor};
+use super::{FileService, Outcome, Result, proc_path};
+
+/// Guard that keeps a process's working directory reachable.
+#[derive(Debug, Clone)]
+pub struct Occupied(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
+
+/// One component of the path to a working directory.
+#[derive(Debug)]
+struct Step {
+    parent: u64,
+    name: CString,
+    node: Arc<Node>,
+    pin: Pin,
+}
+
+/// The trailing components of the path to a working directory.
+#[derive(Debug, Default)]
+struct Way {
+    steps: Vec<Step>,
+    /// Whether a normal lookup of the path fails or resolves to a different directory.
+    is_astray: bool,
+}
+
+/// Paths to the working directories of starting jobs, by job pid.
+#[derive(Debug, Default)]
+pub struct Starts {
+    ways: Mutex<HashMap<u32, Way>>,
+    /// Whether `ways` is non-empty; avoids locking otherwise.
+    any: AtomicBool,
+}
+
+impl Starts {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u32, Way>> {
+        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Resolves `name` if it is on the working directory path of the starting job `pid`.
+    pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Node>> {
+        if !self.any.load(Ordering::Relaxed) {
+            return None;
+        }
+        let ways = self.lock();
+        let step = ways
+            .get(&pid)?
+            .steps
+            .iter()
+            .find(|step| step.parent == parent && *step.name == *name)?;
+        Some(Arc::clone(&step.node))
+    }
+
+    /// Returns true if a starting job sees different entries in `directory` than other processes do.
+    pub(super) fn differs(&self, directory: u64) -> bool {
+        let leads_on = |way: &Way| way.steps.iter().any(|step| step.parent == directory);
+        self.any.load(Ordering::Relaxed) && self.lock().values().any(|way| way.is_astray && leads_on(way))
+    }
+
+    /// Returns true if a starting job's working directory is not normally reachable by its path.
+    pub(super) fn is_astray(&self, pid: u32) -> bool {
+        self.lock().get(&pid).is_some_and(|way| way.is_astray)
+    }
+}
+
+impl FileService {
+    /// Makes a starting job's working directory reachable for its lookups. `path` is the directory's current
+    /// or former path, as reported by the kernel.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errno for a component that is unreachable from both the root and the directory.
+    pub fn begin_start(&self, pid: u32, directory: OwnedFd, path: &[u8]) -> std::result::Result<(), i32> {
+        let way = self.way_to(directory, path).map_err(Errno::raw_os_error)?;
+        let mut ways = self.starts.lock();
+        let old = ways.insert(pid, way);
+        self.starts.any.store(true, Ordering::Relaxed);
+        drop(ways);
+        self.leave(old.unwrap_or_default());
+        Ok(())
+    }
+
+    /// Removes a job's lookup overrides once it has started or failed to start.
+    pub fn end_start(&self, pid: u32) -> Vec<Occupied> {
+        if !self.starts.any.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let mut ways = self.starts.lock();
+        let way = ways.remove(&pid);
+        self.starts.any.store(!ways.is_empty(), Ordering::Relaxed);
+        drop(ways);
+        self.leave(way.unwrap_or_default())
+    }
+
+    fn leave(&self, way: Way) -> Vec<Occupied> {
+        way.steps
+            .into_iter()
+            .map(|step| {
+                self.forget_node(step.node.id, 1);
+                Occupied(step.pin)
+            })
+            .collect()
+    }
+
+    fn way_to(&self, directory: OwnedFd, path: &[u8]) -> Result<Way> {
+        let names = path
+            .strip_prefix(b"/")
+            .ok_or(Errno::NOENT)?
+            .split(|&byte| byte == b'/')
+            .filter(|name| !name.is_empty())
+            .map(|name| CString::new(name).map_err(|_| Errno::INVAL))
+            .collect::<Result<Vec<_>>>()?;
+        // Walk down from the root as far as possible. `above[n]` is the directory that contains `names[n]`.
+        let root = self.descriptor(ROOT_NODE)?;
+        let mut above = vec![open_path(&*root, c".")?];
+        for name in &names {
+            match open_path(&above[above.len() - 1], name) {
+                Ok(next) => above.push(next),
+                Err(_) => break,
+            }
+        }
+        let leads_there = above.len() > names.len()
+            && Identity::of(&stat_descriptor(&above[names.len()])?)
+                == Identity::of(&stat_descriptor(&directory)?);
+        // Walk up from the working directory until the two walks meet.
+        let mut below = vec![directory];
+        let mut index = names.len();
+        let meeting = loop {
+            let Some(parent_index) = index.checked_sub(1) else {
+                return Err(Errno::NOENT);
+            };
+            let from_above = above
+                .get(parent_index)
+                .map(|parent| Ok::<_, Errno>(Identity::of(&stat_descriptor(parent)?)))
+                .transpose()?;
+            match (open_path(&below[below.len() - 1], c".."), from_above) {
+                (Ok(parent), identity) => {
+                    let found = Identity::of(&stat_descriptor(&parent)?);
+                    if identity == Some(found) {
+                        break parent_index;
+                    }
+                    below.push(parent);
+                }
+                // `..` is not accessible, so accept the parent that was found by name.
+                (Err(Errno::ACCESS), Some(_)) => break parent_index,
+                (Err(errno), _) => return Err(errno),
+            }
+            index = parent_index;
+        };
+        let mut held = above.swap_remove(meeting);
+        let mut way = Vec::new();
+        let mut parent = match meeting {
+            0 => ROOT_NODE,
+            _ => {
+                let node = self.nodes.enter(Identity::of(&stat_descriptor(&held)?), None);
+                self.nodes.keep(&node, held);
+                let id = node.id;
+                // The node will look this directory up; until then its inode ID must stay the same.
+                way.push(Step {
+                    parent: 0,
+                    name: CString::default(),
+                    pin: node.pin(),
+                    node,
+                });
+                id
+            }
+        };
+        for (name, directory) in names[meeting..].iter().zip(below.into_iter().rev()) {
+            held = directory;
+            let identity = Identity::of(&stat_descriptor(&held)?);
+            let node = self.nodes.enter(identity, Some((parent, name)));
+            self.nodes.keep(&node, held);
+            let step = Step {
+                parent,
+                name: name.clone(),
+                pin: node.pin(),
+                node,
+            };
+            parent = step.node.id;
+            way.push(step);
+        }
+        Ok(Way {
+            steps: way,
+            is_astray: !leads_there,
+        })
+    }
+
+    pub(super) fn access(&self, request: &mut Request<'_>) -> Result<Outcome> {
+        let record: AccessRequest = request.record()?;
+        let pid = request.header.pid;
+        let node = self.nodes.get(request.header.node)?;
+        let marks = ACCESS_DIRECTORY | ACCESS_BEGINS;
+        let access = Access::from_bits(record.mask & !marks).ok_or(Errno::INVAL)?;
+        let enters = record.mask & ACCESS_DIRECTORY != 0;
+        let pin = node.pin();
+        let descriptor = self.nodes.descriptor(&node, &self.credentials)?;
+        if record.mask & marks == marks {
+            self.nodes.restore(&node, &descriptor);
+            return Ok(Outcome::Begins {
+                pid,
+                occupied: Occupied(pin),
+            });
+        }
+        // The service has already assumed the request's IDs as its effective ones.
+        rustix::fs::accessat(
+            rustix::fs::CWD,
+            &*proc_path(&*descriptor),
+            access,
+            AtFlags::EACCESS,
+        )?;
+        if !enters {
+            return Ok(Outcome::Reply);
+        }
+        self.nodes.restore(&node, &descriptor);
+        Ok(Outcome::Directory {
+            pid,
+            descriptor: rustix::io::fcntl_dupfd_cloexec(&*descriptor, 0)?,
+            occupied: Occupied(pin),
+        })
+    }
+}

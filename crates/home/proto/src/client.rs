@@ -1,0 +1,414 @@
+//! Client requests to the agent. None of them starts an agent.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use afield_link::wire;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::PidfdFlags;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+
+use crate::channel::{self, ChannelError, Incoming};
+use crate::messages::{Answer, Greeting, Request};
+use crate::place::Place;
+use crate::queue::{Change, Position, Queued, Turn, Wish};
+pub use crate::reports::Measured;
+use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
+use crate::runtime::{RuntimeDir, RuntimeError};
+use crate::start::StartError;
+
+/// An error from a request to the agent.
+#[derive(Debug, Error)]
+pub enum ClientError {
+    /// The agent's runtime directory is unusable.
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    /// I/O on the agent's socket failed.
+    #[error("agent at {}: {source}", path.display())]
+    Io {
+        /// Path of the agent's socket.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// The running agent has a different version.
+    #[error("the running agent is afield {theirs}, this is {ours}: stop it with `afield agent stop`")]
+    Version {
+        /// The agent's version.
+        theirs: String,
+        /// This program's version.
+        ours: String,
+    },
+    /// The request was refused, for the given reason.
+    #[error("{0}")]
+    Refused(String),
+    /// The agent's reply was malformed or unexpected.
+    #[error("agent at {}: unreadable answer", path.display())]
+    Garbled {
+        /// Path of the agent's socket.
+        path: PathBuf,
+    },
+}
+
+/// The outcome of [`stop`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Stopped {
+    /// No agent was running.
+    None,
+    /// The agent has exited.
+    Ended,
+    /// The agent keeps running because this many processes run on nodes. `force` would terminate them.
+    Busy(u32),
+    /// The agent keeps running because it holds this many locks, services and messages. `force` would discard
+    /// them.
+    Holds(u32),
+}
+
+/// Lists the processes running on nodes, sorted by pid. The list is empty if no agent is running.
+pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Ok(Vec::new());
+    };
+    match conversation.ask(&Request::Ps)? {
+        Answer::Processes(processes) => Ok(processes),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Lists the links to nodes. The list is empty if no agent is running.
+pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Ok(Vec::new());
+    };
+    match conversation.ask(&Request::Links)? {
+        Answer::Links(links) => Ok(links),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Returns the round-trip statistics of a process and its job. `pid` may also name a finished job. Returns
+/// `None` if no agent is running or the pid is unknown.
+pub fn explain(runtime: &RuntimeDir, pid: u32) -> Result<Option<Explained>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Ok(None);
+    };
+    match conversation.ask(&Request::Explain { pid })? {
+        Answer::Explained(explained) => Ok(explained.map(|explained| *explained)),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Queries the state of the named nodes. A node that does not reply within `time_max` counts as unreachable.
+/// Requires a running agent.
+pub fn nodes(
+    runtime: &RuntimeDir,
+    nodes: Vec<(Place, String)>,
+    time_max: Duration,
+) -> Result<Vec<NodeState>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    };
+    let request = Request::Nodes {
+        nodes,
+        environment: own_environment(),
+        time_max,
+    };
+    match conversation.ask(&request)? {
+        Answer::Nodes(states) => Ok(states),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Queues a job until capacity is available and returns the outcome. `waits` is called whenever the queue
+/// position or length changes. The calling process must then become the job. Requires a running agent.
+pub fn await_turn(
+    runtime: &RuntimeDir,
+    wish: Wish,
+    mut waits: impl FnMut(&Position),
+) -> Result<Turn, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    };
+    let request = Request::Queue(Box::new(Wish {
+        environment: own_environment(),
+        ..wish
+    }));
+    let mut answer = conversation.ask(&request)?;
+    let endless = conversation.socket.set_read_timeout(None);
+    endless.map_err(|source| conversation.io(source))?;
+    loop {
+        match answer {
+            Answer::Turn(Turn::Waits(position)) => waits(&position),
+            Answer::Turn(turn) => return Ok(turn),
+            _ => return Err(conversation.garbled()),
+        }
+        answer = conversation.receive()?;
+    }
+}
+
+/// Applies `change` to the job queue and returns the queued jobs, or `None` if `pid` is not queued. Without
+/// an agent, the queue is empty.
+pub fn queue(runtime: &RuntimeDir, pid: u32, change: Change) -> Result<Option<Vec<Queued>>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Ok(matches!(change, Change::Show).then(Vec::new));
+    };
+    match conversation.ask(&Request::ChangeQueue { pid, change })? {
+        Answer::Queue(queued) => Ok(queued),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+fn own_environment() -> Vec<Vec<u8>> {
+    let environment = afield_home_sys::process::environment();
+    environment.into_iter().map(|entry| entry.into_bytes()).collect()
+}
+
+/// Stops all agents of a runtime directory, including those of other file system views and other versions,
+/// and waits for them to exit. An agent with running guests refuses unless `force` is set.
+pub fn stop(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
+    let mut outcome = Stopped::None;
+    // Stop the remaining agents even if one refuses.
+    for runtime in std::iter::once(runtime.clone()).chain(runtime.views()) {
+        match stop_one(&runtime, force)? {
+            Stopped::None => {}
+            Stopped::Ended if !matches!(outcome, Stopped::None) => {}
+            stopped => outcome = stopped,
+        }
+    }
+    Ok(outcome)
+}
+
+fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
+    match runtime.check() {
+        Err(RuntimeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            return Ok(Stopped::None);
+        }
+        checked => checked?,
+    }
+    let path = runtime.socket();
+    let socket = match UnixStream::connect(&path) {
+        Ok(socket) => socket,
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+            ) =>
+        {
+            return Ok(Stopped::None);
+        }
+        Err(source) => return Err(ClientError::Io { path, source }),
+    };
+    let mut conversation = Conversation::greet(socket, path)?;
+    // `Stop` is the only request that must work across versions.
+    conversation.version = None;
+    let process = conversation.process();
+    match conversation.ask(&Request::Stop { force })? {
+        Answer::Ending => {
+            conversation.wait_end()?;
+            // An exiting process closes its files before it is gone.
+            if let Some(process) = process {
+                wait_for(&process);
+            }
+            Ok(Stopped::Ended)
+        }
+        Answer::Busy(count) => Ok(Stopped::Busy(count)),
+        Answer::Holds(count) => Ok(Stopped::Holds(count)),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Returns the agent's status, or `None` if no agent is running.
+pub fn status(runtime: &RuntimeDir) -> Result<Option<Status>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Ok(None);
+    };
+    match conversation.ask(&Request::Status)? {
+        Answer::Status(status) => Ok(Some(status)),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Measures the latency breakdown of null RPCs to a node. Requires a running agent.
+pub fn measure(
+    runtime: &RuntimeDir,
+    place: Place,
+    name: &str,
+    calls: u32,
+) -> Result<Vec<Measured>, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    };
+    let request = Request::Measure {
+        place,
+        place_name: name.to_owned(),
+        calls,
+    };
+    match conversation.ask(&request)? {
+        Answer::Measured(measured) => measured.map_err(ClientError::Refused),
+        _ => Err(conversation.garbled()),
+    }
+}
+
+/// Migrates a process to a node or to home, reporting progress to `watcher`. If the caller exits first, the
+/// process stays where it is.
+pub fn move_to(
+    runtime: &RuntimeDir,
+    pid: u32,
+    (place, name): (Option<Place>, &str),
+    force: bool,
+    mut watcher: impl FnMut(Progress),
+) -> Result<Moved, ClientError> {
+    let Some(mut conversation) = Conversation::begin(runtime)? else {
+        return Err(ClientError::Refused(format!("no process {pid} is afield")));
+    };
+    // Stopping and recreating the threads can take arbitrarily long.
+    let unlimited = conversation.socket.set_read_timeout(None);
+    unlimited.map_err(|source| conversation.io(source))?;
+    let request = Request::Move {
+        pid,
+        force,
+        place,
+        place_name: name.to_owned(),
+        environment: std::env::vars_os()
+            .map(|(name, value)| [name.as_bytes(), b"=", value.as_bytes()].concat())
+            .collect(),
+    };
+    let mut answer = conversation.ask(&request)?;
+    loop {
+        match answer {
+            Answer::Moving(progress) => watcher(progress),
+            Answer::Moved(moved) => return moved.map_err(ClientError::Refused),
+            _ => return Err(conversation.garbled()),
+        }
+        answer = conversation.receive()?;
+    }
+}
+
+/// Waits up to `ANSWER_TIME_MAX` for the process behind a pidfd to exit.
+fn wait_for(process: &OwnedFd) {
+    let limit = Timespec {
+        tv_sec: ANSWER_TIME_MAX.as_secs() as i64,
+        tv_nsec: 0,
+    };
+    let mut polls = [PollFd::new(process, PollFlags::IN)];
+    // A timeout is harmless: the process has closed its files and is about to exit.
+    let _ = rustix::io::retry_on_intr(|| poll(&mut polls, Some(&limit)));
+}
+
+/// Maximum time to wait for a reply from the agent.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// A connection to the agent.
+struct Conversation {
+    path: PathBuf,
+    socket: UnixStream,
+    incoming: Incoming,
+    /// The agent's version, if it is incompatible with this program's.
+    version: Option<String>,
+}
+
+impl Conversation {
+    /// Connects to the agent and performs the handshake. Returns `None` if no agent is running.
+    fn begin(runtime: &RuntimeDir) -> Result<Option<Self>, ClientError> {
+        let path = runtime.socket();
+        match runtime.check() {
+            Err(RuntimeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return Ok(None);
+            }
+            checked => checked?,
+        }
+        match crate::start::find_any(runtime) {
+            Ok(Some((socket, runtime))) => Self::greet(socket.into(), runtime.socket()).map(Some),
+            Ok(None) => Ok(None),
+            Err(StartError::Io { path, source }) => Err(ClientError::Io { path, source }),
+            Err(error) => {
+                let source = io::Error::other(error);
+                Err(ClientError::Io { path, source })
+            }
+        }
+    }
+
+    fn greet(socket: UnixStream, path: PathBuf) -> Result<Self, ClientError> {
+        let mut conversation = Self {
+            path,
+            socket,
+            incoming: Incoming::default(),
+            version: None,
+        };
+        conversation
+            .socket
+            .set_read_timeout(Some(ANSWER_TIME_MAX))
+            .map_err(|source| conversation.io(source))?;
+        conversation.send(&Greeting::ours())?;
+        let greeting: Greeting = conversation.receive()?;
+        if !greeting.fits() {
+            conversation.version = Some(greeting.version);
+        }
+        Ok(conversation)
+    }
+
+    fn ask(&mut self, request: &Request) -> Result<Answer, ClientError> {
+        if let Some(theirs) = self.version.take() {
+            return Err(ClientError::Version {
+                theirs,
+                ours: env!("CARGO_PKG_VERSION").to_owned(),
+            });
+        }
+        self.send(request)?;
+        self.receive()
+    }
+
+    fn send<T: Serialize>(&mut self, message: &T) -> Result<(), ClientError> {
+        channel::send_control(self.socket.as_fd(), 0, message, None).map_err(|error| self.failed(error))
+    }
+
+    fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ClientError> {
+        let frame = self
+            .incoming
+            .wait_frame(self.socket.as_fd())
+            .map_err(|error| self.failed(error))?;
+        wire::decode(&frame.payload).map_err(|_| self.garbled())
+    }
+
+    /// Waits until the agent closes the connection.
+    fn wait_end(&mut self) -> Result<(), ClientError> {
+        match self.incoming.wait_frame(self.socket.as_fd()) {
+            Err(ChannelError::Closed) => Ok(()),
+            Err(error) => Err(self.failed(error)),
+            Ok(_) => Err(self.garbled()),
+        }
+    }
+
+    /// Returns a pidfd for the agent, if it is visible in this pid namespace.
+    fn process(&self) -> Option<OwnedFd> {
+        let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
+        rustix::process::pidfd_open(peer.pid, PidfdFlags::empty()).ok()
+    }
+
+    fn io(&self, source: io::Error) -> ClientError {
+        ClientError::Io {
+            path: self.path.clone(),
+            source,
+        }
+    }
+
+    fn failed(&self, error: ChannelError) -> ClientError {
+        match error {
+            ChannelError::Io(source) => self.io(source),
+            ChannelError::Closed => self.io(io::ErrorKind::UnexpectedEof.into()),
+            _ => self.garbled(),
+        }
+    }
+
+    fn garbled(&self) -> ClientError {
+        ClientError::Garbled {
+            path: self.path.clone(),
+        }
+    }
+}

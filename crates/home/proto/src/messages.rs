@@ -1,0 +1,617 @@
+//! The protocol between the agent and its deputies and clients: serde messages in control frames.
+//!
+//! Both sides first send a [`Greeting`]. The client then sends one [`Request`]. After [`Request::Run`] the
+//! connection becomes the channel of the job's root deputy. It carries [`ToDeputy`] and [`FromDeputy`]
+//! messages, and forwarded calls and operations in the link's format.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use afield_home_sys::stream::Course;
+use afield_link::control::{DescriptorChange, Load};
+use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError, Usage};
+use serde::{Deserialize, Serialize};
+
+use crate::client::Measured;
+use crate::place::Place;
+use crate::queue::{Change, Queued, Turn, Wish};
+use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
+
+/// Version of the agent's local protocol.
+pub const PROTOCOL: u32 = 23;
+
+/// The handshake message that each side sends first.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Greeting {
+    /// The sender's [`PROTOCOL`]. Must be the first field, so that every version can read it.
+    pub protocol: u32,
+    /// The sender's afield version.
+    pub version: String,
+}
+
+impl Greeting {
+    /// Returns the greeting of this build.
+    pub fn ours() -> Self {
+        Self {
+            protocol: PROTOCOL,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+        }
+    }
+
+    /// Returns whether the peer's protocol and program versions match ours.
+    pub fn fits(&self) -> bool {
+        let ours = Self::ours();
+        (self.protocol, &self.version) == (ours.protocol, &ours.version)
+    }
+}
+
+/// A client's request to the agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Request {
+    /// Run a job. The connection becomes its root deputy's channel.
+    Run(Box<RunRequest>),
+    /// List remote processes. Answered by [`Answer::Processes`].
+    Ps,
+    /// Report a process's round trips by cause. Answered by [`Answer::Explained`].
+    Explain {
+        /// The process to report on.
+        pid: u32,
+    },
+    /// List the links to nodes. Answered by [`Answer::Links`].
+    Links,
+    /// Report the agent's status. Answered by [`Answer::Status`].
+    Status,
+    /// Time null RPCs to a node. Answered by [`Answer::Measured`].
+    Measure {
+        /// The node to call.
+        place: Place,
+        /// The node's name as given by the user.
+        place_name: String,
+        /// Number of calls to make.
+        calls: u32,
+    },
+    /// Subscribe to node updates, sent as [`ToSupervisor`] until the connection closes.
+    Spread {
+        /// The nodes to monitor, each with its user-visible name.
+        nodes: Vec<(Place, String)>,
+        /// The job's environment, passed to ssh.
+        environment: Vec<Vec<u8>>,
+    },
+    /// Query the state of nodes. Answered by [`Answer::Nodes`].
+    Nodes {
+        /// The nodes to query, each with its user-visible name.
+        nodes: Vec<(Place, String)>,
+        /// The client's environment, passed to ssh.
+        environment: Vec<Vec<u8>>,
+        /// Timeout after which a node is reported as unreachable.
+        time_max: Duration,
+    },
+    /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
+    Queue(Box<Wish>),
+    /// Modify a queued job and list the queue. Answered by [`Answer::Queue`].
+    ChangeQueue {
+        /// The pid of the queued job.
+        pid: u32,
+        /// The change to apply to the queued job.
+        change: Change,
+    },
+    /// Migrate a process to a node or home. Answered by any number of [`Answer::Moving`], then one
+    /// [`Answer::Moved`]. Disconnecting earlier cancels the migration.
+    Move {
+        /// The process to migrate.
+        pid: u32,
+        /// Accept a CPU that lacks features.
+        force: bool,
+        /// The target node, or `None` for home.
+        place: Option<Place>,
+        /// The target's name as given by the user.
+        place_name: String,
+        /// The client's environment, passed to ssh.
+        environment: Vec<Vec<u8>>,
+    },
+    /// Shut the agent down. Answered by [`Answer::Ending`], [`Answer::Busy`] or [`Answer::Holds`].
+    Stop {
+        /// Shut down even if processes are running on nodes.
+        force: bool,
+    },
+}
+
+/// Maximum number of sessions, and thus sandboxes, per node.
+pub const WORLDS_MAX: u32 = 4;
+
+/// A request to run a job on a node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RunRequest {
+    /// The node to run on.
+    pub place: Place,
+    /// The node's name as given by the user.
+    pub place_name: String,
+    /// Whether the user chose the node for this job explicitly, rather than as a default.
+    pub is_named: bool,
+    /// Number of node instances that the place's command provides. The job may run on any of them.
+    pub instances: u32,
+    /// Index of the session with the node. Nonzero if the job's pid is in use in all earlier sessions.
+    pub world: u32,
+    /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
+    pub supervisor: Option<u32>,
+    /// Report unsupported system calls.
+    pub verbose: bool,
+    /// Never migrate home: system calls that work only at home fail instead.
+    pub stay: bool,
+    /// Whether the job may start at home instead and dispatch its programs to the node.
+    pub may_begin_here: bool,
+    /// Whether the job may be restarted as the child of its own supervisor.
+    pub may_have_parent: bool,
+    /// The job's parent supervisor, if any. An empty frame follows, carrying the channel on which the
+    /// supervisor learns of processes that migrate home.
+    pub parent: Option<ParentSupervisor>,
+    /// Whether a descriptor of the working directory is attached, because no path leads to it.
+    pub directory: bool,
+    /// The program to start. The agent replaces the pid with the socket's peer pid, and the zero-based
+    /// handles with real ones.
+    pub spawn: Spawn,
+}
+
+/// The agent's answer to a client.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Answer {
+    /// The processes running on nodes.
+    Processes(Vec<Process>),
+    /// The round trips of a process and its job, or `None` if the process is unknown.
+    Explained(Option<Box<Explained>>),
+    /// The agent's links to nodes.
+    Links(Vec<Link>),
+    /// The agent's status.
+    Status(Status),
+    /// The timing breakdown of each call, or an error message.
+    Measured(Result<Vec<Measured>, String>),
+    /// The state of each node, in request order.
+    Nodes(Vec<NodeState>),
+    /// A status update for a queued job.
+    Turn(Turn),
+    /// The queued jobs, or `None` if the given process is not queued.
+    Queue(Option<Vec<Queued>>),
+    /// The progress of a migration.
+    Moving(Progress),
+    /// The result of a migration. On error the process stays where it was.
+    Moved(Result<Moved, String>),
+    /// The agent is shutting down. The connection closes when it has exited.
+    Ending,
+    /// Shutdown refused: this many processes are running on nodes.
+    Busy(u32),
+    /// Shutdown refused: this many locks, services and messages would be lost.
+    Holds(u32),
+}
+
+/// A message from the agent to the supervisor of a `--spread` job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum ToSupervisor {
+    /// An update of a node's state.
+    Node {
+        /// The node's index in `Request::Spread`.
+        index: u32,
+        /// The node's capacity, or the reason it is unusable.
+        state: Result<Capacity, String>,
+    },
+    /// The CPU time used so far by each process that the supervisor dispatched to a node.
+    Computing(Vec<(u32, Duration)>),
+    /// The final resource usage of a dispatched program that is about to exit on its node.
+    Used(Used),
+    /// The dispatched process with this pid has migrated back home and continues there.
+    Returned(u32),
+    /// The program of this process, or of a descendant, has hit an instruction that its node lacks.
+    MissingInstruction(u32),
+    /// The program of this process, or of a descendant, has to come home to share memory or IPC objects.
+    Shares(u32),
+    /// A process on a node is about to exit, and its parent is at home.
+    Charge {
+        /// Pid and start time of the process, then of each ancestor.
+        lineage: Vec<(u32, u64)>,
+        /// Includes the children that it has reaped.
+        usage: Usage,
+    },
+}
+
+/// The capacity and load of a usable node.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Capacity {
+    /// How the node's CPU compares with home's.
+    pub cpu: afield_sched::CpuMatch,
+    /// Number of CPUs available to programs on the node.
+    pub cpus: u32,
+    /// The link's minimum round-trip time, if measured. Other samples include queueing delay.
+    pub round_trip: Option<Duration>,
+    /// The node's load, once reported.
+    pub load: Option<Load>,
+    /// The speed of home's CPUs, on the same scale as the node's.
+    pub home_speed: f64,
+}
+
+/// The resource usage of a program on a node, excluding its children.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Used {
+    /// The program's pid.
+    pub pid: u32,
+    /// CPU time.
+    pub cpu: Duration,
+    /// Peak resident set size.
+    pub memory_bytes: u64,
+    /// Number of round trips to home.
+    pub home_calls: u64,
+    /// Bytes exchanged with home.
+    pub home_bytes: u64,
+    /// Whether any descendant of the program called `execve`.
+    pub executes: bool,
+}
+
+/// A message from the agent to a deputy. The frame's `id` is zero unless stated otherwise.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum ToDeputy {
+    /// Progress of copying the afield binary to the node. Precedes the reply to the run request.
+    Copying {
+        /// Bytes sent so far.
+        sent: u64,
+        /// Total bytes to send.
+        total: u64,
+    },
+    /// The job is about to start on the node. Its handles are numbered from `handle_first`.
+    Accepted {
+        /// The real handle that corresponds to handle 0 in the request.
+        handle_first: u64,
+    },
+    /// The job was rejected for the given reason. No further messages follow.
+    Refused(String),
+    /// Like [`Refused`](Self::Refused), because ssh needs to prompt the user, which the agent cannot do.
+    Asks(String),
+    /// The client is itself a guest on the requested node and should execute the program directly. No further
+    /// messages follow.
+    Here,
+    /// The job should start at home, because its last run lost too much time waiting for round trips. No
+    /// further messages follow.
+    BeginHere {
+        /// The time that the last run lost by waiting.
+        lost: Duration,
+    },
+    /// The job must restart under a [parent supervisor](RunRequest::parent) that may trace it, or it could
+    /// never migrate home. No further messages follow.
+    BeginBelow {
+        /// The node that the agent selected.
+        place: Place,
+        /// The selected node's user-visible name.
+        place_name: String,
+    },
+    /// The result of starting the guest.
+    Spawned(Result<(), SpawnError>),
+    /// Fork the deputy. Answered by [`FromDeputy::Forked`] (same `id`).
+    Fork {
+        /// The signal sent to the parent when the child exits.
+        exit_signal: u32,
+        /// Make the child a sibling of the caller (`CLONE_PARENT`).
+        sibling: bool,
+    },
+    /// Pre-fork a spare deputy for a future child. Answered by [`FromDeputy::Spare`] (same `id`).
+    Prepare,
+    /// Notifies a spare deputy that its guest has been forked. The parent deputy sends the inherited state.
+    Begin,
+    /// The guest has forked, and the given spare becomes the child's deputy. Answered by
+    /// [`FromDeputy::Settled`].
+    Activate {
+        /// The pid of the spare deputy.
+        pid: u32,
+    },
+    /// Terminate a spare deputy without the guest noticing.
+    EndSpare {
+        /// The pid of the spare deputy.
+        pid: u32,
+    },
+    /// Terminate all spare deputies without the guest noticing.
+    EndSpares,
+    /// Register a new child that an existing child created with `CLONE_PARENT`.
+    Born {
+        /// The new child's pid.
+        pid: u32,
+    },
+    /// Undo a fork by killing the child without the guest noticing.
+    Unfork {
+        /// The child's pid.
+        pid: u32,
+    },
+    /// The guest has executed a new program.
+    Exec {
+        /// Command name.
+        name: Vec<u8>,
+        /// NUL-separated arguments.
+        arguments: Vec<u8>,
+        /// The effective, permitted and inheritable capabilities after the exec, if they changed.
+        capabilities: Option<[u64; 3]>,
+    },
+    /// The guest has started or stopped ignoring a signal.
+    Ignores {
+        /// The signal, one of the job-control stop signals.
+        signal: u32,
+        /// Whether the signal is now ignored.
+        ignored: bool,
+    },
+    /// The guest changed its command name.
+    Name(Vec<u8>),
+    /// The guest overwrote its command line. Carries the new NUL-separated arguments.
+    Title(Vec<u8>),
+    /// The thread that forked the guest has exited while its process lives on. Triggers the parent-death
+    /// signal.
+    Deserted,
+    /// Terminate with the given wait status.
+    Exit {
+        /// The status, encoded as for `waitpid`.
+        status: i32,
+    },
+    /// Stop with this signal; answered by [`FromDeputy::Released`].
+    Stop {
+        /// The stop signal.
+        signal: u32,
+        /// The pid that may trace the stopped deputy, to move its guest.
+        agent: u32,
+    },
+    /// The resource usage of a child that is about to exit, including its reaped descendants.
+    ChildUsage {
+        /// The child's pid.
+        pid: u32,
+        /// The child's resource usage.
+        usage: Usage,
+    },
+    /// A child has migrated home and is no longer a deputy, so only home's kernel accounts for its usage.
+    ChildIsHome {
+        /// The child's pid.
+        pid: u32,
+    },
+    /// Reap an exiting child whose status the guest has already received. Answered by [`FromDeputy::Reaped`].
+    Reap {
+        /// The child's pid.
+        pid: u32,
+    },
+    /// Open the file given by the attached `O_PATH` descriptor. Answered as handle operation `id`.
+    Open {
+        /// The handle to assign to the file.
+        handle: u64,
+        /// Open flags.
+        flags: u32,
+        /// The initial file offset. Ignored if negative.
+        offset: i64,
+        /// Whether the descriptor is already an open file, to be used directly along with its locks.
+        is_open: bool,
+    },
+    /// The attached descriptor is the guest's new working directory.
+    Directory,
+    /// Map the attached descriptor, the memory shared with the node. Precedes any operation that uses it.
+    Area,
+    /// A record lock request, with the file's descriptor attached if the request says so. Answered by
+    /// [`FromDeputy::Locked`] (same `id`).
+    Lock(LockRequest),
+    /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
+    /// [`FromDeputy::Unlocked`] (same `id`).
+    Unlock {
+        /// The file's inode id in the file service.
+        node: u64,
+    },
+    /// The guest has migrated to another node. Carries the `(old, new)` inode ids of the files on which it
+    /// may hold record locks.
+    LocksMoved(Vec<(u64, u64)>),
+    /// Send the agent a duplicate of a handle's descriptor. Answered by [`FromDeputy::Shared`] (same `id`).
+    Share {
+        /// The handle to share.
+        handle: u64,
+    },
+    /// Send the agent a connection's descriptor, so that it takes over reporting to the node. Answered by
+    /// [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the handle is closed.
+    ReadAhead {
+        /// The connection's handle.
+        handle: u64,
+    },
+    /// Register the attached descriptor, which the guest received from another guest.
+    Take {
+        /// The handle to assign to the descriptor.
+        handle: u64,
+    },
+    /// A barrier, answered by [`FromDeputy::Done`] (same `id`) once all earlier messages are handled.
+    Finish,
+    /// The guest's descriptor table has changed.
+    Descriptors(Vec<DescriptorChange>),
+    /// Reply to [`FromDeputy::Reach`]. If true, an `O_PATH` descriptor of the file is attached.
+    Reached(bool),
+    /// Carries an `O_PATH` descriptor of a file that a guest migrating home has open or mapped.
+    ReturnFile,
+    /// Prepare for the guest's migration home by opening its files. Answered by [`FromDeputy::Prepared`].
+    Return(Box<Luggage>),
+    /// Commit the migration home by executing the guest's program.
+    Become,
+    /// Abort the migration home. The guest stays on its node.
+    Remain,
+    /// Print a message on the job's standard error.
+    Notice(String),
+    /// Print a message on the job's terminal, if it has one.
+    Contact(String),
+    /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
+    /// may be retried.
+    Gone(String),
+}
+
+/// A request to acquire, test or release a POSIX record lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockRequest {
+    /// The file's inode id in the file service.
+    pub node: u64,
+    /// The access mode (`O_ACCMODE`). A file may be open in several modes.
+    pub access: u32,
+    /// Whether the file's descriptor is attached. It is sent only once, since closing a duplicate would
+    /// release all locks.
+    pub descriptor: bool,
+    /// Only test for a conflicting lock (`F_GETLK`).
+    pub test: bool,
+    /// Block until the lock is available (`F_SETLKW`).
+    pub wait: bool,
+    /// The lock's type and byte range.
+    pub record: LockRecord,
+}
+
+/// The fields of a `struct flock` whose `l_whence` is `SEEK_SET`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockRecord {
+    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
+    pub kind: i16,
+    /// Offset of the first locked byte.
+    pub start: i64,
+    /// Length in bytes, or 0 to extend to the end of the file.
+    pub length: i64,
+    /// The pid of the lock's owner.
+    pub pid: i32,
+}
+
+impl LockRecord {
+    /// Converts from a `struct flock`.
+    pub fn from_kernel(record: &libc::flock) -> Self {
+        Self {
+            kind: record.l_type,
+            start: record.l_start,
+            length: record.l_len,
+            pid: record.l_pid,
+        }
+    }
+
+    /// Converts to a `struct flock`.
+    pub fn to_kernel(self) -> libc::flock {
+        libc::flock {
+            l_type: self.kind,
+            l_whence: libc::SEEK_SET as i16,
+            l_start: self.start,
+            l_len: self.length,
+            l_pid: self.pid,
+        }
+    }
+}
+
+/// A message from a deputy to the agent. The frame's `id` is zero unless stated otherwise.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum FromDeputy {
+    /// Reply to [`ToDeputy::Fork`] (same `id`). On success the agent's end of the child's channel is
+    /// attached.
+    Forked(Result<u32, i32>),
+    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the spare's channel is
+    /// attached.
+    Spare(Result<u32, i32>),
+    /// Reply to [`ToDeputy::Activate`], sent after all signals that arrived earlier.
+    Settled {
+        /// The child's pid.
+        pid: u32,
+    },
+    /// The deputy's first message. Carries a semaphore `eventfd` that the deputy increments before it
+    /// dequeues signals or readiness events.
+    Announces,
+    /// A signal arrived. Carries the kernel's `siginfo_t`.
+    Signal(Vec<u8>),
+    /// All events dequeued since the deputy last incremented its `eventfd` have been sent.
+    Told,
+    /// The guest has started polling files at home. Carries the deputy's epoll descriptor, which is readable
+    /// while events are pending.
+    Watches,
+    /// The deputy has continued after a stop.
+    Released,
+    /// A watched file has become ready.
+    Ready {
+        /// The file's handle.
+        handle: u64,
+        /// The ready events, as `POLL*` bits.
+        events: u32,
+        /// The sequence number of the readiness sample.
+        look: u32,
+    },
+    /// Reply to [`ToDeputy::Share`] (same `id`). On success the descriptor is attached.
+    Shared(Result<(), i32>),
+    /// The guest has a connected or connecting TCP or Unix socket. Sent before the reply through which the
+    /// guest learns of it.
+    Connected {
+        /// The socket's handle.
+        handle: u64,
+        /// The local address, for a TCP socket.
+        local: Option<SocketAddr>,
+        /// Whether the guest created the socket itself, so that no other process has it.
+        own: bool,
+    },
+    /// The job inherited a pipe, or a writable terminal or regular file.
+    Inherited {
+        /// The inherited file's handle.
+        handle: u64,
+    },
+    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the descriptor attached. Carries the connection's
+    /// state when the deputy stopped watching it.
+    ReadAhead(Course),
+    /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
+    Locked(Result<LockRecord, i32>),
+    /// Reply to [`ToDeputy::Unlock`] (same `id`).
+    Unlocked,
+    /// Request an `O_PATH` descriptor of a file that the guest has open through the file service. Answered by
+    /// [`ToDeputy::Reached`]. Only one request may be outstanding.
+    Reach {
+        /// The file's inode id in the file service.
+        node: u64,
+    },
+    /// The guest has reaped a child, whose resource usage is now charged to the guest.
+    Reaped {
+        /// The child's pid.
+        pid: u32,
+    },
+    /// Reply to [`ToDeputy::Return`]: the pid of a child that is ready for a trial restore, with a socket to
+    /// it attached, or an error message.
+    Prepared(Result<Box<afield_image::Credentials>, String>),
+    /// Reply to [`ToDeputy::Finish`].
+    Done,
+    /// A diagnostic for the agent's log.
+    Log(String),
+}
+
+impl FromDeputy {
+    /// Returns whether a descriptor is attached to this message.
+    pub fn has_descriptor(&self) -> bool {
+        matches!(
+            self,
+            Self::Forked(Ok(_))
+                | Self::Spare(Ok(_))
+                | Self::Shared(Ok(()))
+                | Self::ReadAhead(_)
+                | Self::Announces
+                | Self::Watches
+                | Self::Prepared(Ok(_))
+        )
+    }
+}
+
+/// The process state that the deputy restores when its guest migrates home.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Luggage {
+    /// The guest's descriptors. A file's `node` field is an index into the files that the agent sent
+    /// beforehand.
+    pub descriptors: Vec<Descriptor>,
+    /// The guest's mapped files, encoded like `descriptors`. They are opened above all of its descriptors,
+    /// starting at `afield_deputy::restore::first_mapped`.
+    pub mapped: Vec<Inherited>,
+    /// The index of the executable in `mapped`.
+    pub program: u32,
+    /// The program's name, passed as `argv[0]`.
+    pub name: Vec<u8>,
+    /// File mode creation mask.
+    pub umask: u32,
+    /// Soft and hard limits, by their numbers.
+    pub limits: Vec<(u64, u64)>,
+    /// The pid of the agent, which will trace the process.
+    pub agent: u32,
+    /// Inode numbers of the files on which the guest holds record locks. The kernel releases these locks when
+    /// the process closes any descriptor of the file.
+    pub locked: Vec<u64>,
+}
+
+/// Identifies to the agent a supervisor that is the parent of the job's first process.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ParentSupervisor {
+    /// The supervisor's pid.
+    pub pid: u32,
+    /// The token that lets an `execve` bypass the job's seccomp filters.
+    pub pass: u64,
+}

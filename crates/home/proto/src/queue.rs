@@ -1,0 +1,68 @@
+//! Messages about the job queue (`afield run --queue`).
+
+use serde::{Deserialize, Serialize};
+
+use crate::place::Place;
+
+/// A request to start a job once capacity is available.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Wish {
+    /// Queue priority; higher values start first.
+    pub priority: i32,
+    /// The command line, for display.
+    pub command: String,
+    /// Nodes on which the job may run. If empty, it must run at home.
+    pub nodes: Vec<(Place, String)>,
+    /// The job may also run at home.
+    pub home_helps: bool,
+    /// The job's environment, which is passed to ssh.
+    pub environment: Vec<Vec<u8>>,
+}
+
+/// A status update for a queued job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Turn {
+    /// The job is still queued.
+    Waits(Position),
+    /// The job may start on the given node, or at home if `None`.
+    Begin(Option<(Place, String)>),
+    /// The job was removed from the queue, or the queue is full.
+    Removed,
+}
+
+/// A job's position in its queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// Number of jobs ahead of this one.
+    pub before: u32,
+    /// Total number of jobs in the queue.
+    pub length: u32,
+    /// The reason, if none of the job's eligible machines accepts jobs.
+    pub trouble: Option<String>,
+}
+
+/// A queued job, as shown by `afield queue`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Queued {
+    /// Pid of the queued process.
+    pub pid: u32,
+    /// Queue priority; higher values start first.
+    pub priority: i32,
+    /// The job must run at home.
+    pub needs_home: bool,
+    /// The command with its arguments.
+    pub command: String,
+    /// Time at which the job was queued, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+}
+
+/// An operation on the job queue.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum Change {
+    /// Lists the queue without changing it.
+    Show,
+    /// Sets a queued job's priority.
+    Priority(i32),
+    /// Removes a job from the queue without running it.
+    Remove,
+}

@@ -1,0 +1,237 @@
+//! What the agent reports to commands about processes, nodes, links and moves.
+
+use std::time::Duration;
+
+use afield_abi::arch::native::cpu::{Features, Hazard};
+use afield_image::local_cpu;
+use afield_link::control::{GuestUse, Load};
+use afield_link::wire::{Welcome, presentable};
+use afield_rpc::stages::Served;
+use afield_sched::Loss;
+use serde::{Deserialize, Serialize};
+
+use crate::trips::{Count, Line};
+
+/// A process running on a node, as shown by `afield ps`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    /// Process id, shared by the deputy and the guest.
+    pub pid: u32,
+    /// Pid of the job's first process.
+    pub job: u32,
+    /// Command-line arguments, joined by spaces.
+    pub command: String,
+    /// The node's name as the user gave it.
+    pub node: String,
+    /// Run state of the process.
+    pub state: State,
+    /// Round trips so far, for each cause in `Cause::ALL`.
+    pub trips: [Count; 4],
+    /// Start or fork time, in milliseconds since the Unix epoch.
+    pub started_ms: u64,
+}
+
+/// Run state of a guest process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    /// The process is being set up on the node.
+    Starting,
+    /// The process has started and is not stopped.
+    Running,
+    /// The process is stopped.
+    Stopped,
+    /// The process's node is unreachable.
+    WithoutContact,
+}
+
+/// A link to a node, as shown by `afield ps --links`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// The node's name as the user gave it.
+    pub node: String,
+    /// Number of processes on the node.
+    pub processes: u32,
+    /// Network statistics; `None` for the embedded node, whose link cannot be lost.
+    pub transport: Option<Transport>,
+}
+
+/// State and statistics of a network link to a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transport {
+    /// Time since the connection was lost; `None` while connected.
+    pub down: Option<Duration>,
+    /// Smoothed and minimum round-trip time.
+    pub round_trip: Option<(Duration, Duration)>,
+    /// Bytes sent and received.
+    pub bytes: (u64, u64),
+    /// Frames sent and received.
+    pub frames: (u64, u64),
+    /// Bytes that are unsent or not yet acknowledged by the node.
+    pub unacknowledged_bytes: u64,
+    /// Number of times the link has reconnected.
+    pub resumes: u64,
+}
+
+/// Status of the agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// The agent's pid.
+    pub pid: u32,
+    /// The agent's version.
+    pub version: String,
+    /// The agent's start time, in milliseconds since the Unix epoch.
+    pub started_ms: u64,
+    /// Number of processes running on nodes.
+    pub processes: u32,
+    /// The nodes with which the agent has a session.
+    pub nodes: Vec<NodeStatus>,
+}
+
+/// Status of a node with which the agent has a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The node's name as the user gave it.
+    pub name: String,
+    /// The name that the node reports for itself.
+    pub own_name: String,
+    /// Number of CPUs on the node.
+    pub cpus: u32,
+    /// Time since data was last received from the node, if it is considered unreachable.
+    pub without_contact: Option<Duration>,
+}
+
+/// Round-trip statistics of a process and its job, as shown by `afield explain`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Explained {
+    /// Pid of the queried process.
+    pub pid: u32,
+    /// Pid of the job's first process.
+    pub job: u32,
+    /// Arguments of the process, joined by spaces, or those of the job's first process if it has exited.
+    pub command: String,
+    /// The node's name as the user gave it.
+    pub node: String,
+    /// Set if the job was started at home instead: the node that the user named, and the time an earlier run
+    /// lost there waiting for home.
+    pub instead_of: Option<(String, Duration)>,
+    /// Elapsed time of the job, in milliseconds.
+    pub job_ms: u64,
+    /// The job has ended.
+    pub ended: bool,
+    /// Number of processes in the job so far, including exited ones.
+    pub processes: u32,
+    /// Smoothed round-trip time of the link, if measured.
+    pub round_trip: Option<Duration>,
+    /// The process's total number of migrations and the most recent ones, oldest first.
+    pub moves: (u32, Vec<Moved>),
+    /// The process's own round trips; `None` if it has ended.
+    pub own: Option<Vec<Line>>,
+    /// Round trips of the whole job, including exited processes.
+    pub all: Vec<Line>,
+}
+
+/// The state of a node, as shown by `afield nodes`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NodeState {
+    /// The node's name as the user gave it.
+    pub node: String,
+    /// The node's load report, or the reason why the node is unusable.
+    pub load: Result<Load, String>,
+    /// Smoothed round-trip time of the link.
+    pub round_trip: Option<Duration>,
+    /// Names of this home's programs running on the node, with their counts, most frequent first.
+    pub commands: Vec<(String, u32)>,
+    /// Resource usage of each guest on the node.
+    pub uses: Vec<GuestUse>,
+    /// The node's kernel and CPU, if it can be reached.
+    pub platform: Option<Platform>,
+}
+
+/// A node's kernel and CPU, compared with home's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Platform {
+    /// The kernel's release.
+    pub kernel: String,
+    /// The CPU's model name.
+    pub cpu: String,
+    /// Home's features that the node lacks.
+    pub missing: Features,
+    /// The node's features that home lacks.
+    pub extra: Features,
+    /// Why a program that was started at home cannot move to the node.
+    pub outbound: Option<Hazard>,
+    /// Why a program that was started on the node cannot move home.
+    pub inbound: Option<Hazard>,
+}
+
+impl Platform {
+    pub fn of(node: &Welcome) -> Self {
+        let home = local_cpu();
+        Self {
+            kernel: presentable(&node.kernel),
+            cpu: presentable(&node.cpu_model),
+            missing: home.features - node.cpu.features,
+            extra: node.cpu.features - home.features,
+            outbound: home.hazard(Features::default(), &node.cpu),
+            inbound: node.cpu.hazard(Features::default(), &home),
+        }
+    }
+}
+
+/// Latency breakdown of one RPC, in nanoseconds. The node's stages are timed by its own clock; the remainder
+/// is split evenly between the two directions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measured {
+    /// Time in the caller's stub, until the arguments are marshalled.
+    pub stub: u64,
+    /// Time to assign the call number and build the envelope.
+    pub envelope: u64,
+    /// Time to encrypt the request.
+    pub encrypt: u64,
+    /// Time to pass the request to the kernel.
+    pub send: u64,
+    /// Time spent on the node.
+    pub served: Served,
+    /// Time to decrypt the reply.
+    pub decrypt: u64,
+    /// Time to match the reply to its caller.
+    pub dispatch: u64,
+    /// Time to wake the caller and unmarshal the result.
+    pub wake: u64,
+    /// Total time, including network transit in both directions.
+    pub whole: u64,
+}
+
+/// The record of a completed migration.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Moved {
+    /// The source node's name as the user gave it.
+    pub from: String,
+    /// The target node's name.
+    pub to: String,
+    /// How long the process was paused.
+    pub pause: Duration,
+    /// Number of bytes of memory copied.
+    pub bytes: u64,
+    /// The size of the group in which it moved; 1 if it shares no memory.
+    pub processes: usize,
+    /// The system call that forced the process to migrate home, if any.
+    pub for_call: Option<String>,
+    /// The time that the job had lost to round trips, if that is why it migrated home.
+    pub loss: Option<Loss>,
+}
+
+/// Progress of a migration.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Progress {
+    /// This many bytes of memory have been pre-copied while the process runs.
+    Precopy(u64),
+    /// The process's threads are being stopped.
+    Stopping,
+    /// The target is creating the process.
+    Making,
+    /// This many bytes of memory have reached the target.
+    Copying(u64),
+    /// The process cannot migrate yet, for the given reason, and keeps running.
+    Waiting(String),
+}

@@ -1,0 +1,318 @@
+//! Connects to the agent, starting it on demand.
+
+use std::ffi::{CString, OsString};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::process::{self, Forked};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::FlockOperation;
+use rustix::io::Errno;
+use thiserror::Error;
+
+use crate::runtime::{RuntimeDir, RuntimeError};
+
+/// Maximum time to wait for a new agent to start listening.
+const START_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Environment variable naming the descriptor on which a new agent reports that it is listening.
+pub const READY_VARIABLE: &str = "AFIELD_READY_FD";
+
+/// An error while connecting to or starting the agent.
+#[derive(Debug, Error)]
+pub enum StartError {
+    /// The runtime directory is unusable.
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    /// A file in the runtime directory is unusable.
+    #[error("{}: {source}{}", path.display(), way_out(source))]
+    Io {
+        /// The file's path.
+        path: PathBuf,
+        /// The underlying OS error.
+        source: io::Error,
+    },
+    /// No agent is running, and the caller did not allow starting one.
+    #[error("the agent has ended")]
+    None,
+    /// The agent process could not be created.
+    #[error("agent: {0}")]
+    Process(io::Error),
+    /// The agent exited before it started listening.
+    #[error("the agent did not start: {said} (log: {})", log.display())]
+    Ended {
+        /// The last line of the agent's log.
+        said: String,
+        /// The path of the agent's log.
+        log: PathBuf,
+    },
+    /// The agent did not start listening in time.
+    #[error("the agent does not answer within {} s (log: {})", START_TIME_MAX.as_secs(), log.display())]
+    Slow {
+        /// The path of the agent's log.
+        log: PathBuf,
+    },
+}
+
+/// Returns a hint to append to disk-full and quota errors.
+fn way_out(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            " (free some space there, or set AFIELD_RUNTIME_DIR to another directory)"
+        }
+        _ => "",
+    }
+}
+
+/// Connects to the agent with this process's mount namespace and root, starting it if necessary. Returns the
+/// socket and the agent's runtime directory.
+pub fn connect(
+    runtime: &RuntimeDir,
+    agent_arguments: Option<&[OsString]>,
+) -> Result<(OwnedFd, RuntimeDir), StartError> {
+    runtime.prepare()?;
+    if let Some(found) = find(runtime)? {
+        return Ok(found);
+    }
+    let agent_arguments = agent_arguments.ok_or(StartError::None)?;
+    let own = runtime.of_own_view();
+    let runtime = match try_connect(runtime)? {
+        // Another process may have started an agent since the check above.
+        Some(_) if !runtime.has_own_view() => &own,
+        _ => runtime,
+    };
+    match start_once(runtime, agent_arguments) {
+        // The previous agent for this file system view has just removed its directory.
+        Err(StartError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            start_once(runtime, agent_arguments)
+        }
+        result => result,
+    }
+}
+
+/// Connects to a running agent with this process's mount namespace and root. Returns the socket and the
+/// agent's directory, or `None` if none is listening.
+fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
+    let own = runtime.of_own_view();
+    if let Some(socket) = try_connect(&own)? {
+        return Ok(Some((socket, own)));
+    }
+    let socket = try_connect(runtime)?.filter(|_| runtime.has_own_view());
+    Ok(socket.map(|socket| (socket, runtime.clone())))
+}
+
+/// Connects to a running agent without starting one. Prefers the agent with this process's mount namespace
+/// and root, and falls back to the one in `runtime` itself.
+pub fn find_any(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
+    match find(runtime)? {
+        Some(found) => Ok(Some(found)),
+        None => Ok(try_connect(runtime)?.map(|socket| (socket, runtime.clone()))),
+    }
+}
+
+fn start_once(
+    runtime: &RuntimeDir,
+    agent_arguments: &[OsString],
+) -> Result<(OwnedFd, RuntimeDir), StartError> {
+    runtime.prepare()?;
+    // The first holder of this lock starts the agent. Later holders find it running.
+    let path = runtime.path().join("start.lock");
+    let at = |source| StartError::Io {
+        path: path.clone(),
+        source,
+    };
+    let lock = std::fs::OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .open(&path)
+        .map_err(at)?;
+    loop {
+        match rustix::fs::flock(&lock, FlockOperation::LockExclusive) {
+            Ok(()) => break,
+            Err(Errno::INTR) => {}
+            Err(errno) => return Err(at(errno.into())),
+        }
+    }
+    let socket = match try_connect(runtime)? {
+        // Another process won the race, and its agent has a different file system view.
+        Some(_) if !runtime.has_own_view() => {
+            drop(lock);
+            return start_once(&runtime.of_own_view(), agent_arguments);
+        }
+        Some(socket) => socket,
+        None => {
+            if let Some(why) = runtime.instead() {
+                let path = runtime.path().display();
+                // Standard error may have no reader.
+                let _ = writeln!(io::stderr(), "afield: {why}; the agent uses {path}");
+            }
+            start(runtime, agent_arguments)?;
+            try_connect(runtime)?.ok_or_else(|| ended(runtime))?
+        }
+    };
+    Ok((socket, runtime.clone()))
+}
+
+/// Connects to the agent's socket. Returns `None` if no agent is listening.
+fn try_connect(runtime: &RuntimeDir) -> Result<Option<OwnedFd>, StartError> {
+    match UnixStream::connect(runtime.socket()) {
+        Ok(socket) => Ok(Some(socket.into())),
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+            ) =>
+        {
+            Ok(None)
+        }
+        Err(source) => Err(StartError::Io {
+            path: runtime.socket(),
+            source,
+        }),
+    }
+}
+
+/// Starts an agent detached from the caller's terminal, session and process tree, and waits until it is
+/// listening.
+fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), StartError> {
+    let log_path = runtime.log();
+    let at = |source| StartError::Io {
+        path: log_path.clone(),
+        source,
+    };
+    let log = std::fs::OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(&log_path)
+        .map_err(at)?;
+    let null = std::fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open("/dev/null")
+        .map_err(StartError::Process)?;
+    let (ready, agents_ready) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
+        .map_err(|errno| StartError::Process(errno.into()))?;
+    let strings = |words: Vec<Vec<u8>>| -> Vec<CString> {
+        words
+            .into_iter()
+            .filter_map(|word| CString::new(word).ok())
+            .collect()
+    };
+    let mut words = vec![b"afield".to_vec()];
+    words.extend(agent_arguments.iter().map(|word| word.clone().into_vec()));
+    let directory = runtime.path().as_os_str().to_owned().into_vec();
+    words.extend([b"--runtime-dir".to_vec(), directory.clone()]);
+    let arguments = strings(words);
+    let mut environment = process::environment();
+    environment.retain(|entry| {
+        !entry.to_bytes().starts_with(b"AFIELD_RUNTIME_DIR=")
+            && !entry
+                .to_bytes()
+                .starts_with(format!("{READY_VARIABLE}=").as_bytes())
+    });
+    environment.extend(strings(vec![
+        [b"AFIELD_RUNTIME_DIR=".to_vec(), directory].concat(),
+        format!("{READY_VARIABLE}=3").into_bytes(),
+    ]));
+    // Use no exit signal: a blocked `SIGCHLD` would stay pending and be forwarded to the guest.
+    match process::fork_raw(0, false) {
+        Err(errno) => return Err(StartError::Process(io::Error::from_raw_os_error(errno))),
+        Ok(Forked::Parent(child)) => {
+            process::reap(child);
+        }
+        Ok(Forked::Child) => {
+            process::new_session();
+            match process::fork_raw(libc::SIGCHLD as u32, false) {
+                Ok(Forked::Child) => {}
+                Ok(Forked::Parent(_)) => process::exit(0),
+                Err(_) => process::exit(1),
+            }
+            let targets = [
+                null.as_raw_fd(),
+                null.as_raw_fd(),
+                log.as_raw_fd(),
+                agents_ready.as_raw_fd(),
+            ];
+            process::only_descriptors(&targets);
+            process::default_signals();
+            process::set_umask(0o077);
+            let _ = rustix::process::chdir("/");
+            process::execute(c"/proc/self/exe", &arguments, &environment);
+            process::exit(process::EXIT_OWN_FAILURE.into());
+        }
+    }
+    drop(agents_ready);
+    await_ready(runtime, ready)
+}
+
+/// Waits for the byte that the agent writes once it is listening. End of file means that the agent died.
+fn await_ready(runtime: &RuntimeDir, ready: OwnedFd) -> Result<(), StartError> {
+    let deadline = Instant::now() + START_TIME_MAX;
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let time = Timespec {
+            tv_sec: left.as_secs() as i64,
+            tv_nsec: i64::from(left.subsec_nanos()),
+        };
+        let mut polls = [PollFd::from_borrowed_fd(ready.as_fd(), PollFlags::IN)];
+        match poll(&mut polls, Some(&time)) {
+            Ok(0) => {
+                return Err(StartError::Slow { log: runtime.log() });
+            }
+            Ok(_) => break,
+            Err(Errno::INTR) => {}
+            Err(errno) => return Err(StartError::Process(errno.into())),
+        }
+    }
+    let mut byte = [0];
+    match rustix::io::read(&ready, &mut byte) {
+        Ok(1) => Ok(()),
+        _ => Err(ended(runtime)),
+    }
+}
+
+fn ended(runtime: &RuntimeDir) -> StartError {
+    let mut text = String::new();
+    if let Ok(mut log) = std::fs::File::open(runtime.log()) {
+        let _ = log.read_to_string(&mut text);
+    }
+    StartError::Ended {
+        said: text.lines().last().unwrap_or("no message").to_owned(),
+        log: runtime.log(),
+    }
+}
+
+/// Returns the descriptor on which an agent started on demand reports that it is listening.
+fn ready_number() -> Option<i32> {
+    std::env::var(READY_VARIABLE).ok()?.parse().ok()
+}
+
+/// Waits for a competing agent to start listening. Called by an agent that finds another one already running.
+/// Returns `false` on timeout or if this agent was not started on demand.
+pub fn await_other(runtime: &RuntimeDir) -> bool {
+    let deadline = Instant::now() + START_TIME_MAX / 2;
+    while ready_number().is_some() && Instant::now() < deadline {
+        if matches!(try_connect(runtime), Ok(Some(_))) {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    false
+}
+
+/// Notifies the process that started this agent that it is listening.
+pub fn report_ready() {
+    let Some(number) = ready_number() else { return };
+    if number > 2 {
+        let ready = process::adopt(number);
+        let _ = rustix::io::write(&ready, b"1");
+    }
+}

@@ -1,0 +1,141 @@
+//! Requests that wait until the kernel has accepted the data written before them.
+
+use std::time::Duration;
+
+use afield_link::frame::Kind;
+use afield_link::streams::Order;
+use afield_link::wire::{self, HandleHeader, HandleOp};
+use rustix::net::{Shutdown, sockopt};
+
+use crate::flow::{Flow, KEPT_BYTES_MAX};
+
+/// Maximum number of deferred requests per connection.
+const KEPT_MAX: usize = 4096;
+
+/// Timeout in milliseconds for delivering a closed connection's backlog to a peer that is not reading.
+const ORPHAN_MS: u32 = 120_000;
+
+/// A frame deferred until earlier writes to its stream have drained.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Waiting {
+    pub kind: Kind,
+    pub id: u64,
+    pub payload: Vec<u8>,
+}
+
+/// How a request on a stream is to be handled.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Passing {
+    /// Forward the request to the deputy.
+    On,
+    /// Forward the request, and ask the deputy for the descriptor to start read-ahead and write-behind.
+    Begin,
+    /// The request has been deferred.
+    Kept,
+    /// The limit on deferred requests is exceeded.
+    TooMuch,
+    /// Fail the request with this errno.
+    Failed(i32),
+    /// The shutdown takes effect once the backlog has drained. Holds the deferred writes, which must fail.
+    Ended(Vec<Waiting>),
+}
+
+/// The properties of a stream request that affect its ordering.
+pub struct Request<'a> {
+    pub kind: Kind,
+    pub id: u64,
+    pub payload: &'a [u8],
+    pub order: Order,
+    /// The request is a read or a poll.
+    pub reads: bool,
+    /// The request is a non-blocking transfer.
+    pub is_trial: bool,
+    /// The directions that a `shutdown` request closes.
+    pub ends: Shutdown,
+}
+
+impl Flow {
+    /// Returns whether request `id` must wait behind buffered data or earlier deferred requests.
+    pub fn keeps(&self, id: u64) -> bool {
+        let busy = !self.is_clear() || !self.waiting.is_empty() || self.freed.is_some();
+        busy && self.freed != Some(id)
+    }
+
+    /// Decides how to handle a request on a stream with a backlog. Returns `None` if it may proceed anyway.
+    pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Passing> {
+        let is_full = !self.is_clear();
+        Some(match request.order {
+            // Outputs are stricter: file attributes and terminal settings must be ordered after earlier
+            // writes.
+            Order::Free if self.output.is_none() || request.reads => return None,
+            // `shutdown` on a non-socket goes to the deputy, which reports the error.
+            Order::End if is_full && self.output.is_none() => Passing::Ended(self.end(request.ends)),
+            _ if self.ends && writes(request.kind, request.payload) => Passing::Failed(libc::EPIPE),
+            _ if is_full && request.is_trial && self.awaited.is_empty() => Passing::Failed(libc::EAGAIN),
+            _ => self.keep((request.kind, request.id, request.payload)),
+        })
+    }
+
+    /// Defers a request until everything before it has completed.
+    pub fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Passing {
+        self.waiting_bytes += payload.len();
+        if self.waiting_bytes > KEPT_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
+            // No guest has this much in flight.
+            return Passing::TooMuch;
+        }
+        let payload = payload.to_vec();
+        self.waiting.push_back(Waiting { kind, id, payload });
+        Passing::Kept
+    }
+
+    /// Dequeues the next deferred request.
+    pub fn free(&mut self) -> Option<Waiting> {
+        let next = self.waiting.pop_front();
+        self.freed = next.as_ref().map(|next| next.id);
+        self.waiting_bytes -= next.as_ref().map_or(0, |next| next.payload.len());
+        next
+    }
+
+    /// Removes and returns the deferred requests that match `is_such`.
+    pub fn dismiss(&mut self, is_such: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
+        let waiting = std::mem::take(&mut self.waiting);
+        let (such, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_such);
+        self.waiting_bytes = others.iter().map(|waiting| waiting.payload.len()).sum();
+        self.waiting = others.into();
+        such
+    }
+
+    /// Handles the last close of a connection with a backlog. Returns `true` if a zero `SO_LINGER` demands an
+    /// immediate reset, which discards the backlog.
+    pub fn is_orphaned(&mut self) -> bool {
+        if sockopt::socket_linger(&self.file) == Ok(Some(Duration::ZERO)) {
+            self.abandon();
+            return true;
+        }
+        // The kernel keeps trying for about as long on orphaned sockets.
+        let _ = sockopt::set_tcp_user_timeout(&self.file, ORPHAN_MS);
+        false
+    }
+
+    /// Schedules a write shutdown after the backlog. Returns the deferred writes, which must fail.
+    fn end(&mut self, how: Shutdown) -> Vec<Waiting> {
+        if how == Shutdown::Both {
+            // The connection may already be broken.
+            let _ = rustix::net::shutdown(&self.file, Shutdown::Read);
+        }
+        self.ends = true;
+        self.writes = false;
+        self.dismiss(|waiting| writes(waiting.kind, &waiting.payload))
+    }
+}
+
+/// Returns whether a frame is a write or send request.
+fn writes(kind: Kind, payload: &[u8]) -> bool {
+    kind == Kind::Handle
+        && wire::split::<HandleHeader>(payload, "operation").is_ok_and(|(header, _)| {
+            matches!(
+                HandleOp::from_wire(header.op.get()),
+                Some(HandleOp::Write | HandleOp::Send)
+            )
+        })
+}

@@ -1,0 +1,659 @@
+//! Read-ahead and write-behind for one stream: the state last reported to the node, and the node's activity
+//! since.
+//!
+//! Received data stays in home's kernel until the guest has read it; the node only has a copy. The kernel
+//! therefore answers all other operations on the connection as usual.
+
+use std::collections::{HashSet, VecDeque};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use afield_home_sys::stream::{self, ready_for};
+use afield_link::fd_channel::{self, FdChannel, Given};
+use afield_link::streams::{
+    self, BEHIND, EAGER_BYTES, EVENT, HELD, HERE, Head, MORE, OUTPUT, UNKNOWN, WHOLE, WINDOW_BYTES, cost,
+};
+use rustix::event::PollFlags;
+use rustix::net::{AddressFamily, Shutdown};
+
+use crate::backlog::Waiting;
+use crate::input::Input;
+use crate::output::Output;
+use crate::readers::Others;
+
+/// Limit on wasted read-ahead, beyond which only readiness is reported. Waste occurs when reads are larger
+/// than the read-ahead, or concurrent with writes.
+const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
+
+/// Maximum number of new bytes per peek. A peek also rereads the bytes already sent to the node.
+const LOOK_BYTES: usize = 512 << 10;
+
+/// Maximum receive buffer size to request from home's kernel, as far as its settings allow.
+const ROOM_BYTES_MAX: usize = WINDOW_BYTES;
+
+/// Maximum number of bytes buffered per connection.
+pub(crate) const KEPT_BYTES_MAX: usize = 64 << 20;
+
+/// The node has sent far more data than its write credit allows.
+#[derive(Debug, thiserror::Error)]
+#[error("a write to a connection exceeded its credit")]
+pub struct TooMuch;
+
+/// The stream state last reported to the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Told {
+    ready: PollFlags,
+    more: bool,
+    /// Some written data had not yet reached home's kernel.
+    behind: bool,
+    /// Total bytes received since the connection was established.
+    arrived: u64,
+    /// Bytes made available since the last full update, if the node reads the socket directly.
+    come: u64,
+    limit: u64,
+    /// Write credit that remained at the time of the report.
+    room: u64,
+}
+
+/// Whether an embedded node reads announced data directly from the socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Here {
+    No,
+    /// The node will receive the socket with the next update.
+    Soon,
+    /// The node reads directly. Holds the number of bytes consumed as of the last full update.
+    Since(u64),
+}
+
+/// Output buffer and resources for building stream updates for the node.
+#[derive(Debug)]
+pub struct Notes<'a> {
+    pub payload: &'a mut Vec<u8>,
+    /// Number of data bytes that may still be added.
+    pub budget: usize,
+    /// Buffer for peeking at received data.
+    pub scratch: &'a mut Vec<u8>,
+    /// Channel that passes sockets to an embedded node.
+    pub fd_channel: Option<&'a FdChannel>,
+}
+
+/// Queries about the guests that hold a stream.
+pub struct Guests<'a> {
+    /// Returns whether any of the guests has a signal or other event that must reach the node first.
+    pub has_news: &'a dyn Fn() -> bool,
+    /// Returns whether any of the guests has a file size limit at home.
+    pub is_limited: &'a dyn Fn() -> bool,
+}
+
+/// Read-ahead and write-behind state of one stream.
+#[derive(Debug)]
+pub struct Flow {
+    pub file: OwnedFd,
+    pub peer: Option<SocketAddr>,
+    /// Set if the stream is a write-only pipe, terminal or file rather than a connection.
+    pub output: Option<Output>,
+    /// Set if the stream is a read-only pipe.
+    input: Option<Input>,
+    /// Bytes consumed on the guest's behalf, for non-TCP streams, where the kernel does not count them.
+    taken_locally: Option<u64>,
+    /// Whether the node reads directly from the socket.
+    here: Here,
+    /// The state last reported to the node; `None` if it is no longer valid.
+    told: Option<Told>,
+    /// Number of unconsumed bytes of which the node has a copy.
+    pushed: usize,
+    /// The most recently peeked data. The first `spoken` bytes have already been sent to the node.
+    seen: Vec<u8>,
+    spoken: usize,
+    /// Read-ahead bytes that the node discarded, minus those that it used.
+    wasted: usize,
+    /// Total write credit consumed by write-behind.
+    spent: u64,
+    /// The node's state was invalidated and it has made no request since, so reports of earlier reads may
+    /// still be in flight.
+    void: bool,
+    /// Read-ahead and write-behind are disabled.
+    off: bool,
+    /// Write-behind is allowed: the peer is not on the same node, and this end is not shut down.
+    pub writes: bool,
+    /// The socket options may have changed and must be checked again.
+    pub doubtful: bool,
+    /// Written data that home's kernel has not accepted yet.
+    backlog: VecDeque<u8>,
+    /// Lengths of the writes in an output's `backlog`. A write of up to `PIPE_BUF` bytes must stay atomic
+    /// with respect to other writers.
+    pieces: VecDeque<usize>,
+    /// Guests with data in `backlog`, or their parents once they have exited.
+    pub writers: HashSet<u32>,
+    /// Deputies that must finish their guests' earlier operations before this output is written, each with
+    /// its last command's number.
+    pub awaited: Vec<(u32, u64)>,
+    /// The errno of a failed write-behind, until it is reported.
+    failed: Option<i32>,
+    /// The write side is to be shut down once `backlog` is flushed.
+    pub ends: bool,
+    /// Requests deferred until `backlog` is flushed.
+    pub waiting: VecDeque<Waiting>,
+    /// Id of the deferred request that is currently being released.
+    pub freed: Option<u64>,
+    /// Total size of the deferred requests, in bytes.
+    pub waiting_bytes: usize,
+}
+
+const WATCHED: PollFlags = PollFlags::IN
+    .union(PollFlags::PRI)
+    .union(PollFlags::OUT)
+    .union(PollFlags::RDHUP);
+
+const BROKEN: PollFlags = PollFlags::PRI
+    .union(PollFlags::ERR)
+    .union(PollFlags::HUP)
+    .union(PollFlags::NVAL);
+
+impl Flow {
+    /// Creates the state for a connection. `here` allows passing the socket itself to the node.
+    pub fn new(file: OwnedFd, peer: Option<SocketAddr>, writes: bool, here: bool) -> Self {
+        let is_local = rustix::net::sockopt::socket_domain(&file) == Ok(AddressFamily::UNIX);
+        let writes = writes && stream::is_whole(file.as_fd());
+        Self {
+            file,
+            peer,
+            output: None,
+            input: None,
+            taken_locally: is_local.then_some(0),
+            here: if here && !is_local { Here::Soon } else { Here::No },
+            told: None,
+            pushed: 0,
+            seen: Vec::new(),
+            spoken: 0,
+            wasted: 0,
+            spent: 0,
+            void: false,
+            off: peer.is_none() && !is_local,
+            writes,
+            doubtful: true,
+            backlog: VecDeque::new(),
+            pieces: VecDeque::new(),
+            writers: HashSet::new(),
+            awaited: Vec::new(),
+            failed: None,
+            ends: false,
+            waiting: VecDeque::new(),
+            freed: None,
+            waiting_bytes: 0,
+        }
+    }
+
+    /// Creates the state for a write-only stream.
+    pub fn output(file: OwnedFd, output: Output) -> Self {
+        Self {
+            output: Some(output),
+            off: false,
+            ..Self::new(file, None, true, false)
+        }
+    }
+
+    /// Creates the state for a read-only pipe.
+    pub fn input(file: OwnedFd, input: Input) -> Self {
+        Self {
+            input: Some(input),
+            taken_locally: Some(0),
+            off: false,
+            ..Self::new(file, None, false, false)
+        }
+    }
+
+    /// Records an explicit request from the node, which makes the node discard its cached stream state.
+    pub fn asked(&mut self) {
+        self.told = None;
+        self.wasted += std::mem::take(&mut self.pushed);
+        self.see(&[]);
+        self.void = false;
+    }
+
+    /// Disables read-ahead and write-behind because other processes may now use the stream. Outputs are
+    /// exempt, as they are always shared.
+    pub fn give_up(&mut self) {
+        self.off = self.output.is_none();
+    }
+
+    /// Records the other processes that hold the guests' input pipe.
+    pub fn know_others(&mut self, others: Others) {
+        if let Some(input) = &mut self.input {
+            input.others = Some(others);
+            self.off = false;
+        }
+    }
+
+    /// Returns whether all written data has been passed to home's kernel.
+    pub fn is_clear(&self) -> bool {
+        self.backlog.is_empty() && self.awaited.is_empty()
+    }
+
+    /// Appends an update or an invalidation for the node to `notes`. `happened` means that home's kernel has
+    /// signalled an event. Returns `false` if more remains to be sent.
+    pub fn tell(
+        &mut self,
+        handle: u64,
+        after: u64,
+        happened: bool,
+        guests: &Guests<'_>,
+        notes: &mut Notes<'_>,
+    ) -> bool {
+        if let Some(output) = &mut self.output {
+            let room = output
+                .room(self.file.as_fd(), self.spent, guests.is_limited)
+                .filter(|_| !self.void);
+            return self.tell_room((handle, after), room, notes);
+        }
+        if std::mem::take(&mut self.doubtful) && !stream::is_plain(self.file.as_fd()) {
+            // Keep checking, since the options may change again.
+            self.doubtful = true;
+            return self.tell_nothing((handle, after), happened, notes);
+        }
+        let others = self.input.as_ref().and_then(|input| input.others.as_ref());
+        self.off |= others.is_some_and(|others| !others.wait());
+        if self.off || self.void {
+            return self.tell_nothing((handle, after), happened, notes);
+        }
+        let (mut count, mut more) = (0, false);
+        let held = self.wasted > WASTED_BYTES_MAX;
+        let looked = self.taken().and_then(|taken| {
+            let (ready, arrived) = self.standing()?;
+            let come = taken.map(|taken| arrived.checked_sub(taken).ok_or(libc::EIO));
+            Ok((ready, arrived, come.transpose()?))
+        });
+        let (mut ready, arrived, come) = match looked {
+            Ok(looked) => looked,
+            // Data arrives too fast for a consistent snapshot, so the node must make another request.
+            Err(libc::EAGAIN) => return self.tell_nothing((handle, after), happened, notes),
+            Err(_) => {
+                self.off = true;
+                return self.tell_nothing((handle, after), happened, notes);
+            }
+        };
+        // On a pipe, `POLLHUP` just means EOF after the buffered data.
+        let ends = match self.input {
+            Some(_) => PollFlags::HUP,
+            None => PollFlags::RDHUP,
+        };
+        if ready.difference(ends).intersects(BROKEN) {
+            // Urgent data leaves a mark at which the kernel stops counting readable bytes.
+            self.off |= ready.contains(PollFlags::PRI);
+            return self.tell_nothing((handle, after), happened, notes);
+        }
+        let behind = !self.is_clear();
+        if behind {
+            ready.remove(PollFlags::OUT);
+        }
+        let come_flags = PollFlags::IN.union(ends);
+        let has_come = ready.intersects(come_flags)
+            && self.told.is_none_or(|told| {
+                told.arrived != arrived || !told.ready.contains(ready.intersection(come_flags))
+            });
+        if come.is_none() && ready.contains(PollFlags::IN) {
+            let Some(there) = self.look(held, notes.scratch) else {
+                self.off = true;
+                return self.tell_nothing((handle, after), happened, notes);
+            };
+            count = (self.seen.len() - self.spoken).min(notes.budget);
+            more = there > self.pushed + count;
+        }
+        // Check after peeking, so that any signal sent before the peeked data is visible by now.
+        if (has_come || count > 0) && (guests.has_news)() {
+            // Who asks the deputy hears of the signal before.
+            return self.tell_nothing((handle, after), happened, notes);
+        }
+        // Ignore a kernel event for a state already reported, or edge-triggered waiters would get an extra
+        // event.
+        let happened = self.told.map_or(happened, |told| {
+            told.arrived != arrived || !told.ready.contains(ready)
+        });
+        let room = match self.writes && ready.contains(PollFlags::OUT) {
+            true => stream::room(self.file.as_fd()),
+            false => 0,
+        };
+        let now = Told {
+            ready,
+            more,
+            behind,
+            arrived,
+            come: come.unwrap_or_default(),
+            limit: self.spent + room,
+            room,
+        };
+        let news = self.told.is_none_or(|told| {
+            let left = told.limit.saturating_sub(self.spent);
+            happened
+                || count > 0
+                || (told.ready, told.more, told.come, told.behind) != (now.ready, now.more, now.come, behind)
+                || left < room / 2
+                || !self.writes && told.limit > self.spent
+        });
+        if news {
+            if self.here == Here::Soon {
+                // The node collects the socket from the channel only when it gets this update.
+                let given = notes.fd_channel.is_some_and(|fd_channel| {
+                    fd_channel
+                        .give(Given::Connection(handle), self.file.as_fd())
+                        .is_ok()
+                });
+                self.here = if given { Here::Since(0) } else { Here::No };
+                return self.tell(handle, after, happened, guests, notes);
+            }
+            let flags = match self.told {
+                None => WHOLE,
+                Some(_) => 0,
+            } | if more { MORE } else { 0 }
+                | if happened { EVENT } else { 0 }
+                | if held { HELD } else { 0 }
+                | if behind { BEHIND } else { 0 }
+                | if come.is_some() { HERE } else { 0 };
+            let bytes = now.come.to_le_bytes();
+            let data = match come {
+                Some(_) => &bytes[..],
+                None => &self.seen[self.spoken..][..count],
+            };
+            streams::encode(notes.payload, self.head(handle, after, now, flags), data);
+            notes.budget -= count;
+            self.pushed += count;
+            self.spoken += count;
+            self.told = Some(now);
+        }
+        if self.spoken == self.seen.len() && !more {
+            // Free the buffer: there may be many connections, most of them idle.
+            (self.seen, self.spoken) = (Vec::new(), 0);
+        }
+        // The node relies on receiving `EAGER_BYTES` without asking.
+        self.spoken == self.seen.len() && (!more || held || self.pushed > EAGER_BYTES)
+    }
+
+    /// Sends the node new write credit for an output if it has more than doubled, or an invalidation if the
+    /// output cannot be written behind.
+    fn tell_room(&mut self, (handle, after): (u64, u64), room: Option<u64>, notes: &mut Notes<'_>) -> bool {
+        let is_broken = ready_for(self.file.as_fd(), PollFlags::OUT).intersects(BROKEN);
+        let Some(room) = room.filter(|_| !is_broken) else {
+            return self.tell_nothing((handle, after), false, notes);
+        };
+        let room = if self.is_clear() { room } else { 0 };
+        let left = self.told.map_or(0, |told| told.limit.saturating_sub(self.spent));
+        if left < room / 2 {
+            let now = Told {
+                ready: PollFlags::OUT,
+                more: false,
+                behind: false,
+                arrived: 0,
+                come: 0,
+                limit: self.spent + room,
+                room,
+            };
+            // The status stays valid until the node's next request.
+            let status = match (&self.output, self.told) {
+                (Some(output), None) => output.status(self.file.as_fd()),
+                _ => Vec::new(),
+            };
+            let head = self.head(handle, after, now, WHOLE | OUTPUT);
+            streams::encode(notes.payload, head, &status);
+            self.told = Some(now);
+        }
+        true
+    }
+
+    /// Returns a consistent snapshot of readiness and total bytes received, or `EAGAIN` if data arrives too
+    /// fast.
+    fn standing(&self) -> Result<(PollFlags, u64), i32> {
+        const LOOKS: usize = 64;
+        let mut before = self.arrived()?;
+        for _ in 0..LOOKS {
+            let ready = ready_for(self.file.as_fd(), WATCHED);
+            let after = self.arrived()?;
+            if before == after {
+                return Ok((ready, after));
+            }
+            before = after;
+        }
+        Err(libc::EAGAIN)
+    }
+
+    /// Returns the total bytes received. For UNIX sockets and pipes, counts only unread bytes and those
+    /// consumed through read-ahead.
+    fn arrived(&self) -> Result<u64, i32> {
+        match self.taken_locally {
+            Some(taken) => stream::waiting(self.file.as_fd()).map(|waiting| taken + waiting as u64),
+            None => stream::received(self.file.as_fd()),
+        }
+    }
+
+    /// Returns the bytes consumed as of the last full update, if the node reads the socket directly.
+    fn taken(&mut self) -> Result<Option<u64>, i32> {
+        let taken = match self.here {
+            Here::No => return Ok(None),
+            Here::Since(taken) if self.told.is_some() => taken,
+            // The node reads nothing until it gets an update.
+            _ => stream::taken(self.file.as_fd())?,
+        };
+        if let Here::Since(since) = &mut self.here {
+            *since = taken;
+        }
+        Ok(Some(taken))
+    }
+
+    /// Records that the node no longer has the socket and needs the data sent instead. Returns `false` if
+    /// that was already so.
+    pub fn leave(&mut self) -> bool {
+        let left = std::mem::replace(&mut self.here, Here::No) != Here::No;
+        if left {
+            self.told = None;
+        }
+        left
+    }
+
+    /// Replaces the buffer of peeked data.
+    fn see(&mut self, bytes: &[u8]) {
+        self.seen.clear();
+        self.seen.extend_from_slice(bytes);
+        self.spoken = 0;
+    }
+
+    /// Returns the number of unread bytes, including those already sent to the node, or `None` if another
+    /// process has consumed some. Peeks at further data if the node needs more.
+    fn look(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
+        let there = stream::waiting(self.file.as_fd()).ok()?;
+        let unseen = there.checked_sub(self.pushed + self.seen.len() - self.spoken)?;
+        // The node has enough for now, and a peek would copy it all again for little gain.
+        let is_enough =
+            self.pushed > EAGER_BYTES && (unseen < self.pushed / 2 || self.pushed > WINDOW_BYTES / 2);
+        if held || unseen == 0 || self.spoken < self.seen.len() || is_enough {
+            return Some(there);
+        }
+        match &mut self.input {
+            // A pipe's default capacity is 64 KiB.
+            Some(input) if there > EAGER_BYTES / 8 => input.grow(self.file.as_fd()),
+            None if there > EAGER_BYTES / 4 => stream::grow(self.file.as_fd(), ROOM_BYTES_MAX),
+            _ => {}
+        }
+        let most = there.min(self.pushed + LOOK_BYTES);
+        if scratch.len() < most {
+            scratch.resize(most, 0);
+        }
+        let (file, room) = (self.file.as_fd(), &mut scratch[..most]);
+        let looked = match (&mut self.input, self.taken_locally) {
+            (Some(input), _) => input.peek(file, room),
+            (None, Some(_)) => stream::peek_bytes(file, room),
+            (None, None) => stream::peek(file, room),
+        };
+        let count = looked.ok()?;
+        self.see(scratch.get(self.pushed..count)?);
+        Some(there)
+    }
+
+    fn tell_nothing(&mut self, (handle, after): (u64, u64), happened: bool, notes: &mut Notes<'_>) -> bool {
+        let was_told = self.told.take().is_some();
+        self.void |= was_told;
+        if was_told || happened {
+            streams::encode(notes.payload, unknown(handle, after), &[]);
+        }
+        true
+    }
+
+    fn head(&self, handle: u64, after: u64, now: Told, flags: u32) -> Head {
+        Head {
+            handle: handle.into(),
+            after: after.into(),
+            limit: now.limit.into(),
+            ready: u32::from(now.ready.bits()).into(),
+            flags: flags.into(),
+            length: 0.into(),
+        }
+    }
+
+    /// Discards `count` read-ahead bytes that the guest has read on the node. Returns whether more data may
+    /// be waiting to be sent.
+    pub fn consume(&mut self, count: usize) -> Result<bool, i32> {
+        if count > self.pushed {
+            return Err(libc::EINVAL);
+        }
+        let taken = match &mut self.taken_locally {
+            Some(all) => {
+                let taken = match &self.input {
+                    Some(input) => input.take(self.file.as_fd(), count)?,
+                    None => stream::take_bytes(self.file.as_fd(), count)?,
+                };
+                *all += taken as u64;
+                taken
+            }
+            None => stream::consume(self.file.as_fd(), count)?,
+        };
+        if taken != count {
+            return Err(libc::EIO);
+        }
+        self.pushed -= count;
+        self.wasted = self.wasted.saturating_sub(count);
+        let Some(told) = &mut self.told else {
+            return Ok(false);
+        };
+        if self.pushed == 0 && !told.more && !told.ready.contains(PollFlags::RDHUP) {
+            // The node infers this without an update.
+            told.ready.remove(PollFlags::IN);
+        }
+        Ok(told.more)
+    }
+
+    /// Writes or buffers a guest's write-behind data. Returns whether the node may need an update.
+    ///
+    /// # Errors
+    /// Fails if the node has far exceeded its write credit.
+    pub fn append(&mut self, data: &[u8]) -> Result<bool, TooMuch> {
+        if self.backlog.len() + data.len() > KEPT_BYTES_MAX {
+            return Err(TooMuch);
+        }
+        self.spent += match self.output {
+            Some(_) => data.len() as u64,
+            None => cost(data.len()),
+        };
+        if self.is_clear() {
+            // Writing would consume the socket's pending error, which the guest's next call must get.
+            if ready_for(self.file.as_fd(), PollFlags::empty()).intersects(BROKEN) {
+                return Ok(false);
+            }
+            match write(&mut self.output, self.file.as_fd(), data) {
+                Ok(count) => self.keep_bytes(&data[count..]),
+                Err(libc::EAGAIN) => self.keep_bytes(data),
+                Err(errno) => self.fail(errno),
+            }
+        } else {
+            self.keep_bytes(data);
+        }
+        let is_slow = self.output.as_ref().is_some_and(Output::is_slow);
+        let tells =
+            |told: Told| is_slow || !self.is_clear() || told.limit.saturating_sub(self.spent) < told.room / 2;
+        Ok(self.told.is_some_and(tells))
+    }
+
+    /// Appends data to the backlog, to be written later.
+    fn keep_bytes(&mut self, data: &[u8]) {
+        self.backlog.extend(data);
+        if self.output.is_some() && !data.is_empty() {
+            self.pieces.push_back(data.len());
+        }
+    }
+
+    /// Closes the agent's descriptor for the stream.
+    pub fn close(self: Box<Self>) {
+        fd_channel::close(self.file);
+    }
+
+    /// Writes the backlog. Returns `true` if nothing remains.
+    pub fn flush(&mut self) -> bool {
+        if !self.awaited.is_empty() {
+            return false;
+        }
+        while !self.backlog.is_empty() {
+            // The guest's next call gets the error from the kernel.
+            if ready_for(self.file.as_fd(), PollFlags::empty()).contains(PollFlags::HUP) {
+                self.abandon();
+                break;
+            }
+            let part = match self.pieces.front() {
+                Some(length) => &self.backlog.make_contiguous()[..*length],
+                None => self.backlog.as_slices().0,
+            };
+            match write(&mut self.output, self.file.as_fd(), part) {
+                Ok(count) => {
+                    self.backlog.drain(..count);
+                    match self.pieces.front_mut() {
+                        Some(length) if *length > count => *length -= count,
+                        _ => drop(self.pieces.pop_front()),
+                    }
+                }
+                Err(libc::EAGAIN) => return false,
+                Err(errno) => self.fail(errno),
+            }
+        }
+        if std::mem::take(&mut self.ends) {
+            // The connection may already be broken.
+            let _ = rustix::net::shutdown(&self.file, Shutdown::Write);
+        }
+        self.writers.clear();
+        true
+    }
+
+    /// Discards the unwritten backlog.
+    pub fn abandon(&mut self) {
+        self.backlog.clear();
+        self.pieces.clear();
+    }
+
+    /// Discards the backlog after a write error and saves the errno, which the kernel reports only once.
+    /// `EPIPE` is not saved, since every call gets it.
+    fn fail(&mut self, errno: i32) {
+        self.abandon();
+        if errno != libc::EPIPE {
+            self.failed = Some(errno);
+        }
+    }
+
+    /// Takes the errno of a failed write-behind, if it has not been reported yet.
+    pub fn take_failure(&mut self) -> Option<i32> {
+        self.failed.take()
+    }
+}
+
+fn write(output: &mut Option<Output>, file: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
+    match output {
+        Some(output) => output.write(file, data),
+        None => stream::append(file, data),
+    }
+}
+
+/// Builds an update that invalidates the node's state for a stream, so that the node must ask home.
+pub fn unknown(handle: u64, after: u64) -> Head {
+    Head {
+        handle: handle.into(),
+        after: after.into(),
+        limit: 0.into(),
+        ready: 0.into(),
+        flags: UNKNOWN.into(),
+        length: 0.into(),
+    }
+}

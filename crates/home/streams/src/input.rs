@@ -1,0 +1,113 @@
+//! Read-ahead for an inherited pipe. `tee` copies the pipe's contents without consuming them, so home can
+//! send them early as long as only guests read the pipe.
+
+use std::io::IoSliceMut;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use rustix::fs::OFlags;
+use rustix::io::{Errno, ReadWriteFlags};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
+
+use crate::output::{PIPE_BYTES, without_waiting};
+use crate::readers::{Others, name_of};
+
+/// Maximum number of bytes consumed from the pipe per read.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// State for peeking at a pipe's contents.
+#[derive(Debug)]
+pub struct Input {
+    /// A scratch pipe of at least the same capacity, the target of `tee`.
+    copy: (OwnedFd, OwnedFd),
+    size: usize,
+    flags: ReadWriteFlags,
+    /// The other processes that hold the pipe, once known.
+    pub others: Option<Others>,
+}
+
+impl Input {
+    /// Prepares a pipe for peeking. Also returns a descriptor for reading it without blocking.
+    pub fn new(pipe: OwnedFd) -> Option<(Self, OwnedFd)> {
+        let copy = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
+        let (pipe, flags) = without_waiting(pipe, OFlags::RDONLY)?;
+        let input = Self {
+            copy,
+            size: 0,
+            flags,
+            others: None,
+        };
+        Some((input, pipe))
+    }
+
+    /// Grows the scratch pipe to the capacity of `pipe`.
+    fn fit(&mut self, pipe: BorrowedFd<'_>) -> rustix::io::Result<()> {
+        let size = fcntl_getpipe_size(pipe)?;
+        if size > self.size {
+            self.size = fcntl_setpipe_size(&self.copy.1, size)?;
+        }
+        Ok(())
+    }
+
+    /// Enlarges the pipe, since data that a remote guest has read stays in it until the node's report
+    /// arrives.
+    pub fn grow(&mut self, pipe: BorrowedFd<'_>) {
+        // At the per-user limit on pipe memory, the size stays unchanged.
+        if self.size < PIPE_BYTES
+            && let Ok(size) = fcntl_setpipe_size(&self.copy.1, PIPE_BYTES)
+        {
+            self.size = size;
+            let _ = fcntl_setpipe_size(pipe, PIPE_BYTES);
+        }
+    }
+
+    /// Copies the pipe's contents without consuming them.
+    ///
+    /// # Errors
+    /// Returns the errno; `EAGAIN` if the pipe is empty.
+    pub fn peek(&mut self, pipe: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
+        let count = self
+            .fit(pipe)
+            .and_then(|()| tee(pipe, &self.copy.1, room.len(), SpliceFlags::NONBLOCK))
+            .map_err(Errno::raw_os_error)?;
+        fill(self.copy.0.as_fd(), &mut room[..count], ReadWriteFlags::empty())
+    }
+
+    /// Reads and discards up to `count` bytes from the pipe.
+    ///
+    /// # Errors
+    /// Returns the errno; `EAGAIN` if the pipe is empty.
+    pub fn take(&self, pipe: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
+        let mut piece = vec![0; count.min(PIECE_BYTES)];
+        let mut taken = 0;
+        while taken < count {
+            let wanted = piece.len().min(count - taken);
+            match fill(pipe, &mut piece[..wanted], self.flags)? {
+                0 => break,
+                some => taken += some,
+            }
+        }
+        Ok(taken)
+    }
+}
+
+/// Returns whether a file is the read end of an anonymous pipe, which other processes cannot open later by
+/// name.
+pub fn is_input(file: BorrowedFd<'_>) -> bool {
+    let reads = |flags: OFlags| !flags.contains(OFlags::PATH) && flags & OFlags::RWMODE == OFlags::RDONLY;
+    rustix::fs::fcntl_getfl(file).is_ok_and(reads) && name_of(file).is_some()
+}
+
+fn fill(pipe: BorrowedFd<'_>, room: &mut [u8], flags: ReadWriteFlags) -> Result<usize, i32> {
+    let mut count = 0;
+    while count < room.len() {
+        let mut part = [IoSliceMut::new(&mut room[count..])];
+        match rustix::io::preadv2(pipe, &mut part, u64::MAX, flags) {
+            Ok(0) => break,
+            Ok(some) => count += some,
+            Err(Errno::INTR) => {}
+            Err(Errno::AGAIN) if count > 0 => break,
+            Err(errno) => return Err(errno.raw_os_error()),
+        }
+    }
+    Ok(count)
+}

@@ -1,0 +1,216 @@
+//! Write-behind for inherited pipes, terminals and regular files. The agent writes to them on the guest's
+//! behalf.
+
+use std::io::IoSlice;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+use afield_export::files::{Began, is_ample};
+use afield_home_sys::object;
+use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
+use rustix::io::{Errno, ReadWriteFlags};
+use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
+use rustix::termios::{LocalModes, isatty, tcgetattr};
+
+/// Capacity to which a pipe with heavy remote traffic is enlarged. This is the limit for unprivileged users.
+pub(crate) const PIPE_BYTES: usize = 1 << 20;
+
+/// Write credit for a terminal. Its queue holds only a few KiB, and the agent buffers the rest.
+const TERMINAL_BYTES: usize = 32 << 10;
+
+/// Write credit for a regular file between checks of free disk space.
+const FILE_BYTES: usize = 4 << 20;
+
+/// Write credit for a regular file after a write blocked on the disk, which stalls all guests of the node.
+const SLOW_FILE_BYTES: usize = 256 << 10;
+
+/// How long write-behind is suspended after a slow write. Deputies write meanwhile, blocking only their own
+/// guests.
+const REST: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sort {
+    Pipe,
+    Terminal,
+    File,
+}
+
+/// State for non-blocking writes to an inherited pipe, terminal or file.
+#[derive(Debug)]
+pub struct Output {
+    sort: Sort,
+    flags: ReadWriteFlags,
+    /// The next write credit for a regular file.
+    file_bytes: usize,
+    /// The last time a write blocked on the disk.
+    slow_since: Option<Instant>,
+}
+
+impl Output {
+    /// Prepares `file` for write-behind and returns the descriptor to write to. Returns `None` if the file is
+    /// unsuitable.
+    pub fn new(file: OwnedFd) -> Option<(Self, OwnedFd)> {
+        let flags = rustix::fs::fcntl_getfl(&file).ok()?;
+        if flags.contains(OFlags::PATH) || flags & OFlags::RWMODE == OFlags::RDONLY {
+            return None;
+        }
+        let status = rustix::fs::fstat(&file).ok()?;
+        let sort = match FileType::from_raw_mode(status.st_mode) {
+            FileType::Fifo => Sort::Pipe,
+            // A seal can make any write to a memfd fail. Other files of tmpfs report only `F_SEAL_SEAL`.
+            FileType::RegularFile if fcntl_get_seals(&file).is_ok_and(|seals| seals != SealFlags::SEAL) => {
+                return None;
+            }
+            FileType::RegularFile => Sort::File,
+            FileType::CharacterDevice if isatty(&file) && !is_alias(status.st_rdev) => Sort::Terminal,
+            _ => return None,
+        };
+        let (file, flags) = match sort {
+            // Do not reopen a regular file, because its offset is shared.
+            Sort::File => (file, ReadWriteFlags::empty()),
+            Sort::Pipe => without_waiting(file, OFlags::WRONLY)?,
+            Sort::Terminal => (reopened(&file, OFlags::WRONLY)?, ReadWriteFlags::empty()),
+        };
+        let output = Self {
+            sort,
+            flags,
+            file_bytes: FILE_BYTES,
+            slow_since: None,
+        };
+        Some((output, file))
+    }
+
+    /// Returns whether the kernel signals when the output becomes writable.
+    pub fn tells(&self) -> bool {
+        self.sort != Sort::File
+    }
+
+    /// Returns the output's `fstat` result, which programs query before printing. It is empty for a regular
+    /// file, whose size changes.
+    pub fn status(&self, file: BorrowedFd<'_>) -> Vec<u8> {
+        match self.sort {
+            Sort::File => Vec::new(),
+            Sort::Pipe | Sort::Terminal => object::status(file).map_or_else(|_| Vec::new(), Vec::from),
+        }
+    }
+
+    /// Returns whether write-behind is suspended because of a slow disk.
+    pub fn is_slow(&self) -> bool {
+        self.slow_since.is_some_and(|since| since.elapsed() < REST)
+    }
+
+    /// Returns the write credit in bytes, or `None` if writes must be synchronous. `written` is the total so
+    /// far; `is_limited` reports whether any holder has a file size limit.
+    pub fn room(&mut self, file: BorrowedFd<'_>, written: u64, is_limited: impl Fn() -> bool) -> Option<u64> {
+        if self.is_slow() {
+            return None;
+        }
+        let room = match self.sort {
+            Sort::Pipe => pipe_room(file, written).ok()?,
+            // With `TOSTOP`, a background writer must be stopped.
+            Sort::Terminal if tcgetattr(file).ok()?.local_modes.contains(LocalModes::TOSTOP) => return None,
+            Sort::Terminal => TERMINAL_BYTES,
+            Sort::File if is_ample(file) && !is_limited() => {
+                let room = self.file_bytes;
+                self.file_bytes = FILE_BYTES.min(2 * room);
+                room
+            }
+            Sort::File => return None,
+        };
+        Some(room as u64)
+    }
+
+    /// Writes as much of `data` as fits.
+    ///
+    /// # Errors
+    /// Returns the errno; `EAGAIN` if nothing fits.
+    pub fn write(&mut self, file: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
+        let began = (self.sort == Sort::File).then(Began::now);
+        let mut written = 0;
+        while written < data.len() {
+            let part = [IoSlice::new(&data[written..])];
+            match rustix::io::pwritev2(file, &part, u64::MAX, self.flags) {
+                Ok(0) if written == 0 => return Err(libc::EAGAIN),
+                Ok(0) => break,
+                Ok(count) => written += count,
+                Err(Errno::INTR) => {}
+                Err(_) if written > 0 && self.sort != Sort::File => break,
+                Err(errno) => return Err(errno.raw_os_error()),
+            }
+        }
+        if began.is_some_and(|began| began.was_slow()) {
+            (self.slow_since, self.file_bytes) = (Some(Instant::now()), SLOW_FILE_BYTES);
+        }
+        Ok(written)
+    }
+}
+
+/// Whether opening a device again gives another terminal: `/dev/tty0`, `/dev/tty`, `/dev/console` and `/dev/ptmx`.
+fn is_alias(device: u64) -> bool {
+    matches!(
+        (rustix::fs::major(device), rustix::fs::minor(device)),
+        (4, 0) | (5, 0..=2)
+    )
+}
+
+/// Reopens a file as non-blocking, leaving `O_NONBLOCK` on the job's open file description untouched.
+fn reopened(file: &OwnedFd, access: OFlags) -> Option<OwnedFd> {
+    let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
+    let flags = access | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    rustix::fs::openat(CWD, path, flags, Mode::empty()).ok()
+}
+
+/// Returns a descriptor and flags for non-blocking I/O on a pipe. Another user's pipe cannot be reopened, so
+/// `RWF_NOWAIT` is used instead if the kernel supports it.
+pub(crate) fn without_waiting(pipe: OwnedFd, access: OFlags) -> Option<(OwnedFd, ReadWriteFlags)> {
+    match reopened(&pipe, access) {
+        Some(own) => Some((own, ReadWriteFlags::empty())),
+        None => heeds_nowait(&rustix::system::uname().release().to_string_lossy())
+            .then_some((pipe, ReadWriteFlags::NOWAIT)),
+    }
+}
+
+/// Returns whether a Linux release supports `RWF_NOWAIT` on pipes (6.4 and later).
+fn heeds_nowait(release: &str) -> bool {
+    let mut numbers = release
+        .split(['.', '-'])
+        .map_while(|part| part.parse::<u32>().ok());
+    (numbers.next(), numbers.next()) >= (Some(6), Some(4))
+}
+
+/// Returns how many bytes a pipe accepts regardless of write sizes. Small writes may leave pages half empty.
+fn pipe_room(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> {
+    let mut size = fcntl_getpipe_size(pipe)?;
+    if size < PIPE_BYTES && written > size as u64 {
+        // At the per-user limit on pipe memory, the size stays unchanged.
+        size = fcntl_setpipe_size(pipe, PIPE_BYTES).unwrap_or(size);
+    }
+    let used = rustix::io::ioctl_fionread(pipe)?;
+    let free = size.saturating_sub(usize::try_from(used).unwrap_or(size).saturating_mul(2));
+    Ok((free / 2).saturating_sub(libc::PIPE_BUF))
+}
+
+/// Returns whether a process has a file size limit (`RLIMIT_FSIZE`).
+pub fn is_limited(pid: u32) -> bool {
+    let limits = afield_home_sys::proc::read(&format!("{pid}/limits")).unwrap_or_default();
+    let limit = limits.lines().find_map(|line| line.strip_prefix("Max file size"));
+    limit.is_none_or(|limit| !limit.trim_start().starts_with("unlimited"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_since_6_4_heed_nowait() {
+        for (release, heeds) in [
+            ("5.19.0-1-amd64", false),
+            ("6.3.1", false),
+            ("6.4.0", true),
+            ("6.18", true),
+            ("7.0-rc1", true),
+        ] {
+            assert_eq!(heeds_nowait(release), heeds, "{release}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Finds other processes at home that have an inherited pipe open for reading. An example is the shell that
+//! started the job, which reads its standard input again once the job or another child exits.
+
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::PathBuf;
+
+/// The `wchan` of a process that is waiting for a child.
+const WAITS: &[u8] = b"do_wait";
+
+/// The `/proc/PID/wchan` files of other processes that hold a pipe but are waiting for a child.
+#[derive(Debug, Default)]
+pub struct Others(Vec<File>);
+
+impl Others {
+    /// Finds the processes that have `pipe` open for reading. afield's own processes are ignored, and guests
+    /// count only if they hold both ends.
+    ///
+    /// Returns `None` if another process may read the pipe now, or if any process holds both ends, as with a
+    /// `make` jobserver, whose tokens go to the first reader. Other users' descriptors are invisible, but a
+    /// process that inherited the pipe from the same shell, such as `sudo`, waits for the job.
+    ///
+    /// Must not run on a thread that serves guests: reading `/proc` for a process in `execve` blocks, and
+    /// that process may be a guest waiting for this thread.
+    pub fn of(pipe: &OwnedFd, is_guest: impl Fn(u32) -> bool, is_own: impl Fn(u32) -> bool) -> Option<Self> {
+        let name = name_of(pipe.as_fd())?;
+        let uses = |pid: u32| {
+            let files = std::fs::read_dir(format!("/proc/{pid}/fd"));
+            let mut uses = Uses::default();
+            for file in files.into_iter().flatten().flatten() {
+                if std::fs::read_link(file.path()).is_ok_and(|other| other == name) {
+                    uses.add(pid, &file.file_name().to_string_lossy());
+                }
+            }
+            uses
+        };
+        let mut others = Self::default();
+        for entry in std::fs::read_dir("/proc").ok()?.flatten() {
+            let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
+            let Some(pid) = pid else { continue };
+            match uses(pid) {
+                Uses { reads: false, .. } => {}
+                _ if is_own(pid) => {}
+                Uses { writes: true, .. } => return None,
+                _ if is_guest(pid) => {}
+                _ => others.0.push(File::open(format!("/proc/{pid}/wchan")).ok()?),
+            }
+        }
+        others.wait().then_some(others)
+    }
+
+    /// Returns whether all other holders of the pipe are still waiting for a child or have exited.
+    pub fn wait(&self) -> bool {
+        let mut place = [0; 64];
+        self.0.iter().all(|wchan| match wchan.read_at(&mut place, 0) {
+            Ok(count) => place[..count].windows(WAITS.len()).any(|part| part == WAITS),
+            Err(_) => true,
+        })
+    }
+}
+
+/// Returns the `pipe:[inode]` name of an anonymous pipe. Returns `None` for a FIFO, which any process could
+/// open later.
+pub(crate) fn name_of(pipe: BorrowedFd<'_>) -> Option<PathBuf> {
+    let name = std::fs::read_link(format!("/proc/thread-self/fd/{}", pipe.as_raw_fd())).ok()?;
+    name.to_str()
+        .is_some_and(|name| name.starts_with("pipe:["))
+        .then_some(name)
+}
+
+/// The access that a process has to a pipe.
+#[derive(Debug, Default)]
+struct Uses {
+    reads: bool,
+    writes: bool,
+}
+
+impl Uses {
+    /// Adds the access mode of the process's descriptor `number`.
+    fn add(&mut self, pid: u32, number: &str) {
+        let information = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}")).unwrap_or_default();
+        let flags = information.lines().find_map(|line| line.strip_prefix("flags:"));
+        let flags = flags.and_then(|flags| i32::from_str_radix(flags.trim(), 8).ok());
+        match flags.map(|flags| flags & libc::O_ACCMODE) {
+            Some(libc::O_WRONLY) => self.writes = true,
+            Some(libc::O_RDONLY) | None => self.reads = true,
+            Some(_) => (self.reads, self.writes) = (true, true),
+        }
+    }
+}
+
+/// Returns whether a process runs the afield executable.
+pub fn is_afield(pid: u32) -> bool {
+    let program =
+        |pid: &str| std::fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino()));
+    program("self").is_ok_and(|own| program(&pid.to_string()).is_ok_and(|other| own == other))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn who_reads_a_pipe_is_told_from_who_waits_for_a_child() {
+        let (reader, _writer) = std::io::pipe().unwrap();
+        let own = |pid| pid == std::process::id();
+        let pipe = OwnedFd::from(reader);
+        let others_of = || Others::of(&pipe, |_| false, own);
+        // Another test's child holds all of this process's descriptors until it calls `execve`.
+        while others_of().is_none() {
+            std::thread::yield_now();
+        }
+        assert!(Others::of(&pipe, own, |_| false).is_none(), "it has both ends");
+        let start = |script| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", script]).stdin(pipe.try_clone().unwrap());
+            shell.stdout(Stdio::piped()).spawn().unwrap()
+        };
+        let mut reading = start("read line");
+        while !std::fs::read_to_string(format!("/proc/{}/wchan", reading.id()))
+            .is_ok_and(|place| place.contains("pipe"))
+        {
+            std::thread::yield_now();
+        }
+        assert!(others_of().is_none());
+        reading.kill().unwrap();
+        reading.wait().unwrap();
+        // The shell's child waits for EOF on a separate pipe that this test holds.
+        let (held, holder) = std::io::pipe().unwrap();
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", "cat <&2 2> /dev/null; read line"])
+            .stdin(pipe.try_clone().unwrap())
+            .stderr(held);
+        let mut waiting = shell.stdout(Stdio::null()).spawn().unwrap();
+        drop(shell);
+        let others = std::iter::repeat_with(others_of)
+            .flatten()
+            .find(|others| !others.0.is_empty());
+        let others = others.unwrap();
+        assert!(others.wait());
+        drop(holder);
+        while others.wait() {
+            std::thread::yield_now();
+        }
+        waiting.kill().unwrap();
+        waiting.wait().unwrap();
+        assert!(others.wait());
+    }
+}

@@ -1,0 +1,185 @@
+//! Adds what programs have used on nodes to the resource usage that their ancestors at home read, as `time` does.
+//!
+//! Home's kernel accounts only for the deputy. The filter reports `getrusage(RUSAGE_CHILDREN)`, and `wait4` with
+//! a usage argument. The supervisor traces the caller until the call returns, and corrects its result.
+
+use std::collections::HashMap;
+use std::io;
+
+use afield_home_sys::proc;
+use afield_link::wire::{RUSAGE_BYTES, Usage};
+
+use crate::caller;
+use crate::sys::{self, Notification};
+
+/// Number of new accounts after which those of reaped processes are closed.
+const SWEEP_INTERVAL: usize = 1024;
+
+/// The result of an interrupted call that the kernel will restart.
+const ERESTARTSYS: i64 = -512;
+
+/// The signal of a system call stop (`PTRACE_O_TRACESYSGOOD`).
+const CALL_STOP: i32 = libc::SIGTRAP | 0x80;
+
+/// The usage on nodes of one process and its descendants.
+#[derive(Debug, Default)]
+struct Account {
+    /// Distinguishes processes with the same pid.
+    started: u64,
+    parent: u32,
+    total: Usage,
+    /// The part of `total` that belongs to children whose accounts are closed.
+    reaped: Usage,
+}
+
+#[derive(Debug, Default)]
+pub struct Accounting {
+    accounts: HashMap<u32, Account>,
+    sweep_at: usize,
+    /// The process of each thread that is traced in one of the calls.
+    callers: HashMap<u32, u32>,
+}
+
+impl Accounting {
+    /// Charges a process and its ancestors, each given by pid and start time.
+    pub fn charge(&mut self, lineage: &[(u32, u64)], usage: &Usage) {
+        for (&(pid, started), &(parent, _)) in lineage.iter().zip(lineage.iter().skip(1)) {
+            if self
+                .accounts
+                .get(&pid)
+                .is_some_and(|account| account.started != started)
+            {
+                self.close(pid);
+            }
+            let account = self.accounts.entry(pid).or_default();
+            (account.started, account.parent) = (started, parent);
+            account.total.add(usage);
+        }
+        if self.accounts.len() > self.sweep_at {
+            // A parent that is in `wait4` still needs the account.
+            let is_awaited = |parent| self.callers.values().any(|process| *process == parent);
+            for pid in self.reaped_children(|parent| !is_awaited(parent)) {
+                self.close(pid);
+            }
+            self.sweep_at = self.accounts.len() + SWEEP_INTERVAL;
+        }
+    }
+
+    fn reaped_children(&self, is_parent: impl Fn(u32) -> bool) -> Vec<u32> {
+        let children = self
+            .accounts
+            .iter()
+            .filter(|(_, account)| is_parent(account.parent));
+        children
+            .filter(|(pid, account)| proc::start_of(**pid) != Some(account.started))
+            .map(|(pid, _)| *pid)
+            .collect()
+    }
+
+    fn close(&mut self, pid: u32) {
+        if let Some(account) = self.accounts.remove(&pid)
+            && let Some(parent) = self.accounts.get_mut(&account.parent)
+            && parent.started <= account.started
+        {
+            parent.reaped.add(&account.total);
+        }
+    }
+
+    /// Starts to trace a thread that is about to make one of the calls, if its result may need a correction.
+    pub fn intercept(&mut self, call: &Notification) {
+        let Some(process) = caller::process_of(call.thread) else {
+            return;
+        };
+        // Seizing fails for a restarted call, which is traced already, and below a debugger.
+        if (i64::from(call.call) == libc::SYS_wait4 || self.accounts.contains_key(&process))
+            && sys::seize(call.thread).is_ok()
+        {
+            self.callers.insert(call.thread, process);
+            // If it has been killed, its exit is reported instead.
+            let _ = sys::interrupt(call.thread);
+        }
+    }
+
+    pub fn traces(&self, thread: u32) -> bool {
+        self.callers.contains_key(&thread)
+    }
+
+    pub fn forget(&mut self, thread: u32) {
+        self.callers.remove(&thread);
+    }
+
+    /// Handles a stop of a traced caller. An error means that it has been killed.
+    pub fn stopped(&mut self, thread: u32, status: i32) -> io::Result<()> {
+        let (signal, is_event) = (libc::WSTOPSIG(status), status >> 16 != 0);
+        let registers = sys::registers(thread)?;
+        let result = registers.rax as i64;
+        let is_interrupted = is_event && signal == libc::SIGTRAP && result == ERESTARTSYS;
+        if is_interrupted || signal == CALL_STOP && result == -i64::from(libc::ENOSYS) {
+            return sys::resume_until_call(thread);
+        }
+        let process = self.callers.remove(&thread).unwrap_or_default();
+        let (address, usage) = match registers.orig_rax as i64 {
+            libc::SYS_wait4 if result > 0 => (registers.r10, self.of_child(process, result as u32)),
+            libc::SYS_getrusage if result == 0 => (registers.rsi, self.of_children(process)),
+            // After a signal the call is restarted, and reported again.
+            _ => (0, None),
+        };
+        if let Some(usage) = usage {
+            // The program may have unmapped its buffer.
+            let _ = add_to_rusage(thread, address, usage);
+        }
+        sys::detach(
+            thread,
+            if is_event || signal == CALL_STOP {
+                0
+            } else {
+                signal
+            },
+        )
+    }
+
+    fn of_child(&mut self, parent: u32, pid: u32) -> Option<Usage> {
+        let total = self
+            .accounts
+            .get(&pid)
+            .filter(|account| account.parent == parent)?
+            .total;
+        // `wait4` also reports children that have only stopped.
+        if proc::start_of(pid).is_none() {
+            self.close(pid);
+        }
+        Some(total)
+    }
+
+    fn of_children(&self, pid: u32) -> Option<Usage> {
+        let mut sum = self
+            .accounts
+            .get(&pid)
+            .filter(|account| proc::start_of(pid) == Some(account.started))?
+            .reaped;
+        for child in self.reaped_children(|parent| parent == pid) {
+            sum.add(&self.accounts.get(&child)?.total);
+        }
+        Some(sum)
+    }
+}
+
+/// Adds to a `struct rusage` in the memory of a stopped thread.
+fn add_to_rusage(thread: u32, address: u64, mut usage: Usage) -> io::Result<()> {
+    /// The fields that [`Usage`] lacks, such as the counts of blocks.
+    const OTHER_FIELDS: std::ops::Range<usize> = 80..128;
+    let mut bytes = [0; RUSAGE_BYTES];
+    sys::read_memory(thread, address, &mut bytes)?;
+    let word = |at: usize| bytes[at..].first_chunk().copied().map_or(0, u64::from_ne_bytes);
+    let microseconds = |at| word(at).saturating_mul(1_000_000).saturating_add(word(at + 8));
+    usage.add(&Usage {
+        user_us: microseconds(0),
+        system_us: microseconds(16),
+        resident_kib_max: word(32),
+        faults: (word(64), word(72)),
+        switches: (word(128), word(136)),
+    });
+    let mut sum = usage.to_rusage();
+    sum[OTHER_FIELDS].copy_from_slice(&bytes[OTHER_FIELDS]);
+    sys::write_memory(thread, address, &sum)
+}

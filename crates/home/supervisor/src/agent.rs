@@ -1,0 +1,112 @@
+//! The supervisor's connections to the agent: one for node updates, and one per migration.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use afield_home_sys::process;
+use afield_link::frame::Kind;
+use afield_link::wire;
+use afield_proto::channel::{self, ChannelError, Incoming, Received};
+use afield_proto::messages::{Greeting, Request};
+use afield_proto::start;
+use serde::de::DeserializeOwned;
+
+use crate::Spread;
+
+/// A connection from the supervisor to the agent.
+#[derive(Debug)]
+pub struct Connection {
+    socket: OwnedFd,
+    incoming: Incoming,
+}
+
+impl Connection {
+    /// Connects to the agent, starting it if necessary, and subscribes to node updates.
+    pub fn open(spread: &Spread) -> Result<Self, String> {
+        let request = Request::Spread {
+            nodes: spread.nodes.clone(),
+            environment: environment(),
+        };
+        Self::ask(spread, &request)
+    }
+
+    /// Asks the agent to migrate a process to a node, or home if `node` is `None`. Closing the connection
+    /// cancels the migration.
+    pub fn move_to(spread: &Spread, pid: u32, node: Option<usize>) -> Result<Self, String> {
+        let (place, place_name) = match node {
+            None => (None, "home".to_owned()),
+            Some(node) => {
+                let (place, name) = spread.nodes.get(node).ok_or("no such node")?;
+                (Some(place.clone()), name.clone())
+            }
+        };
+        let request = Request::Move {
+            pid,
+            force: false,
+            place,
+            place_name,
+            environment: environment(),
+        };
+        Self::ask(spread, &request)
+    }
+
+    fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
+        let starts = !spread.agent_arguments.is_empty();
+        let (socket, _) = start::connect(&spread.runtime, starts.then_some(&spread.agent_arguments))
+            .map_err(|error| error.to_string())?;
+        let mut connection = Self {
+            socket,
+            incoming: Incoming::default(),
+        };
+        connection.begin(request).map_err(|error| error.to_string())?;
+        Ok(connection)
+    }
+
+    fn begin(&mut self, request: &Request) -> Result<(), ChannelError> {
+        channel::send_control(self.socket.as_fd(), 0, &Greeting::ours(), None)?;
+        channel::send_control(self.socket.as_fd(), 0, request, None)?;
+        let greeting: Greeting = wire::decode(&self.incoming.wait_frame(self.socket.as_fd())?.payload)?;
+        match greeting.fits() {
+            true => Ok(()),
+            false => Err(std::io::Error::other(format!(
+                "it is afield {}, this is {}: stop it with `afield agent stop`",
+                greeting.version,
+                env!("CARGO_PKG_VERSION")
+            ))
+            .into()),
+        }
+    }
+
+    /// The agent's pid.
+    pub fn agent(&self) -> Option<u32> {
+        let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
+        Some(peer.pid.as_raw_nonzero().get() as u32)
+    }
+
+    /// Returns the socket, for polling.
+    pub fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+
+    /// Returns the agent's next message without blocking, or `None` if there is none yet.
+    pub fn next<Message: DeserializeOwned>(&mut self) -> Result<Option<Message>, ChannelError> {
+        loop {
+            if let Some(frame) = self.incoming.next_frame()? {
+                if frame.kind == Kind::Control {
+                    return Ok(Some(wire::decode(&frame.payload)?));
+                }
+                continue;
+            }
+            match self.incoming.receive(self.socket.as_fd(), false)? {
+                Received::Some => {}
+                Received::Nothing => return Ok(None),
+                Received::End => return Err(ChannelError::Closed),
+            }
+        }
+    }
+}
+
+/// Returns this process's environment, which the agent passes to ssh.
+fn environment() -> Vec<Vec<u8>> {
+    let environment = process::environment().into_iter();
+    environment.map(|entry| entry.into_bytes()).collect()
+}

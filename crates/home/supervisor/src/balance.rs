@@ -1,0 +1,221 @@
+//! Migrates long-running programs from busy or slow machines to idle ones. The planner selects the program
+//! and the time, and the agent performs the migration.
+//!
+//! The agent must trace a program to migrate it from home. Where only ancestors may trace ([`Scope`]), the
+//! supervisor, which is an ancestor, first makes the program grant the agent permission.
+
+use std::time::{Duration, Instant};
+
+use afield_home_sys::ptrace_scope::Scope;
+use afield_image::Call;
+use afield_proto::messages::Answer;
+use afield_sched::Ticket;
+
+use crate::agent::Connection;
+use crate::event_loop::{MOVE, Step, Supervisor, Traced};
+use crate::programs::Running;
+use crate::{caller, sys, ties};
+
+/// Interval between checks for a program to migrate.
+const PERIOD: Duration = Duration::from_millis(250);
+
+/// The supervisor's load-balancing state.
+#[derive(Debug)]
+pub struct Balance {
+    next: Instant,
+    current: Option<Move>,
+    /// A migration waiting for the program to permit tracing, and the thread that will grant it.
+    allowing: Option<(u32, Order)>,
+    /// Number of completed migrations.
+    pub moves: u64,
+}
+
+/// A planned migration of one program.
+#[derive(Debug, Clone, Copy)]
+struct Order {
+    process: u32,
+    ticket: Ticket,
+    /// The target node, or `None` for home.
+    node: Option<usize>,
+}
+
+/// A migration in progress.
+#[derive(Debug)]
+struct Move {
+    order: Order,
+    agent: Connection,
+}
+
+impl Default for Balance {
+    fn default() -> Self {
+        Self {
+            next: Instant::now() + PERIOD,
+            current: None,
+            allowing: None,
+            moves: 0,
+        }
+    }
+}
+
+impl Balance {
+    /// Returns whether a migration is in progress or about to start. Only one runs at a time.
+    fn is_moving(&self) -> bool {
+        self.current.is_some() || self.allowing.is_some()
+    }
+
+    /// Returns whether an `execve` by `process` is part of a migration home: it is the migrating program's
+    /// deputy or that deputy's trial child.
+    pub fn brings_home(&self, process: u32) -> bool {
+        let current = self.current.as_ref().map(|current| current.order);
+        let current = current.filter(|order| order.node.is_none());
+        current
+            .is_some_and(|order| order.process == process || caller::parent(process) == Some(order.process))
+    }
+}
+
+impl Supervisor {
+    /// Returns when [`balance`](Self::balance) is next due. Needed only for programs on nodes, since those at
+    /// home are polled anyway.
+    pub(crate) fn next_balance(&self) -> Option<Instant> {
+        let is_worth_it = !self.balance.is_moving() && self.running.is_any_away();
+        is_worth_it.then_some(self.balance.next)
+    }
+
+    /// Starts a migration if the planner recommends one.
+    pub(crate) fn balance(&mut self, now: Instant) {
+        self.go_on_moving();
+        if now < self.balance.next || self.balance.is_moving() {
+            return;
+        }
+        self.balance.next = now + PERIOD;
+        self.placing.look_at_home(|| self.running.computing_here());
+        let Some((ticket, node)) = self.placing.relocate() else {
+            return;
+        };
+        let Some(process) = self.running.process_of(ticket) else {
+            return self.placing.relocated(None);
+        };
+        // A shell is briefly runnable whenever it starts a program, and then waits for it.
+        if self.is_here(process) && caller::ready_thread(process).is_none() {
+            return self.placing.postponed();
+        }
+        if self.is_here(process) && (ties::must_stay(process) || ties::maps_named_object(process)) {
+            return self.placing.relocated(None);
+        }
+        let order = Order {
+            process,
+            ticket,
+            node,
+        };
+        match self.needs_permission(&order) {
+            false => self.move_program(order),
+            true => match self.ask_permission(process) {
+                Some(thread) => self.balance.allowing = Some((thread, order)),
+                None => self.placing.relocated(None),
+            },
+        }
+    }
+
+    /// Returns whether the program in `process` is running at home.
+    fn is_here(&self, process: u32) -> bool {
+        let is_here = |running: &Running| running.node.is_none();
+        self.running.get(process).is_some_and(is_here)
+    }
+
+    /// Returns whether the program must grant the agent permission to trace it.
+    fn needs_permission(&self, order: &Order) -> bool {
+        order.node.is_some()
+            && self.is_here(order.process)
+            // The job's first process granted permission before its first exec.
+            && Some(order.process) != self.child
+            && Scope::here() == Scope::Descendants
+    }
+
+    /// Interrupts a thread of `process` so that it can grant tracing permission. Returns the thread id.
+    fn ask_permission(&mut self, process: u32) -> Option<u32> {
+        let thread = caller::ready_thread(process)?;
+        if self.traced.contains_key(&thread) || sys::seize(thread).is_err() {
+            return None;
+        }
+        let traced = Traced {
+            step: Step::Allows,
+            node: 0,
+            since: Instant::now(),
+        };
+        self.traced.insert(thread, traced);
+        sys::interrupt(thread).ok().map(|()| thread)
+    }
+
+    /// Injects `PR_SET_PTRACER` for the agent into a stopped thread. Returns the signal to resume the thread
+    /// with.
+    pub(crate) fn allow_agent(&self, thread: u32) -> i32 {
+        let agent = self.agent.as_ref().and_then(Connection::agent);
+        // If this fails, the agent reports why it cannot migrate the program.
+        let Some(agent) = agent.filter(|_| !caller::has_other_filter(thread)) else {
+            return 0;
+        };
+        let allow = Call::new(libc::SYS_prctl, [libc::PR_SET_PTRACER as u64, agent.into()]);
+        let made = afield_image::call_once(thread as i32, allow);
+        made.map_or(0, |(_, signal)| signal)
+    }
+
+    /// Starts a migration that was waiting for tracing permission, once the granting thread has been
+    /// released.
+    pub(crate) fn go_on_moving(&mut self) {
+        let waits = |(thread, _): &(u32, Order)| {
+            let traced = self.traced.get(thread);
+            traced.is_some_and(|traced| matches!(traced.step, Step::Allows))
+        };
+        if self.balance.allowing.as_ref().is_some_and(|one| !waits(one))
+            && let Some((_, order)) = self.balance.allowing.take()
+        {
+            self.move_program(order);
+        }
+    }
+
+    fn move_program(&mut self, order: Order) {
+        match Connection::move_to(&self.spread, order.process, order.node) {
+            Ok(agent) if self.wait_for(agent.as_fd(), MOVE).is_ok() => {
+                self.balance.current = Some(Move { order, agent });
+                // Replies may already have been buffered along with the greeting.
+                self.hear_of_move();
+            }
+            _ => self.placing.relocated(None),
+        }
+    }
+
+    /// Handles the agent's messages about the current migration.
+    pub(crate) fn hear_of_move(&mut self) {
+        let Some(current) = &mut self.balance.current else {
+            return;
+        };
+        let outcome = loop {
+            match current.agent.next::<Answer>() {
+                Ok(Some(Answer::Moving(_))) => {}
+                Ok(None) => return,
+                Ok(Some(Answer::Moved(outcome))) => break outcome.ok(),
+                Ok(Some(_)) | Err(_) => break None,
+            }
+        };
+        let Some(Move { order, .. }) = self.balance.current.take() else {
+            return;
+        };
+        let Order {
+            process,
+            ticket,
+            node,
+        } = order;
+        self.placing.relocated(outcome.as_ref().map(|moved| moved.pause));
+        if outcome.is_some() {
+            self.balance.moves += 1;
+            if node.is_some() {
+                self.first_computes(process, Duration::MAX);
+            }
+            if let Some(running) = self.running.get_mut(process)
+                && running.ticket == ticket
+            {
+                running.node = node;
+            }
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Inspects a process that is about to execute a program.
+
+use std::fs::{self, Metadata};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use afield_abi::native_flags;
+use afield_sched::Program;
+
+use crate::sys::{self, Notification};
+
+/// Maximum number of arguments to read. The node finds a later `-march=native`, and sends the program home.
+const ARGUMENTS_MAX: usize = 512;
+
+/// Maximum number of bytes read from a path or argument.
+const TEXT_BYTES_MAX: usize = 4096;
+
+/// Page size. Reads stop at page boundaries, since the next page may be unmapped.
+const PAGE_BYTES: u64 = 4096;
+
+/// The execute permission bits for user, group and others.
+const ANYBODY_EXECUTES: u32 = 0o111;
+
+/// Namespaces that a process must share with home, so that the agent interprets its deputy's paths and ids
+/// correctly.
+const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
+
+/// Reads a pending `execve` from the caller's memory. Returns the path, the program's identity and the file's
+/// metadata.
+pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
+    let (directory, path, arguments) = match i64::from(call.call) {
+        libc::SYS_execve => (libc::AT_FDCWD, call.arguments[0], call.arguments[1]),
+        _ => (call.arguments[0] as i32, call.arguments[1], call.arguments[2]),
+    };
+    let path = text(call.thread, path)?;
+    let at = path_from_here(call.thread, directory, &path);
+    // A `PATH` search mostly tries files that do not exist.
+    let is_program = |status: &Metadata| status.is_file() && status.mode() & ANYBODY_EXECUTES != 0;
+    let status = fs::metadata(&at).ok().filter(is_program)?;
+    let path = match path.is_empty() {
+        true => fs::read_link(&at).ok()?.as_os_str().as_bytes().to_vec(),
+        false => path,
+    };
+    let mut list = [0u8; ARGUMENTS_MAX * 8];
+    let length = sys::read_memory(call.thread, arguments, &mut list).unwrap_or(0);
+    let arguments: Vec<Vec<u8>> = list[..length]
+        .chunks_exact(8)
+        .map(|address| u64::from_ne_bytes(address.try_into().unwrap_or_default()))
+        .take_while(|&address| address != 0)
+        .map_while(|address| text(call.thread, address))
+        .collect();
+    let mut program = Program::new(&path, &arguments);
+    if has_native_flag(call.thread, &arguments.join(&0)) {
+        program.require_home_cpu();
+    }
+    Some((path, program, status))
+}
+
+/// Whether NUL-separated arguments, or response files that they name, contain an option such as `-march=native`.
+fn has_native_flag(thread: u32, arguments: &[u8]) -> bool {
+    const FILE_BYTES_MAX: u64 = 1 << 20;
+    let in_file = |path| {
+        let path = path_from_here(thread, libc::AT_FDCWD, path);
+        let mut text = Vec::new();
+        // Reading a pipe would consume the compiler's input.
+        path.is_file()
+            && fs::File::open(path)
+                .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text))
+                .is_ok()
+            && native_flags::find(&text).is_some()
+    };
+    native_flags::find(arguments).is_some() || native_flags::response_files(arguments).any(in_file)
+}
+
+/// Reads a NUL-terminated string from a thread's memory, truncating it if it is too long.
+pub fn text(thread: u32, address: u64) -> Option<Vec<u8>> {
+    let mut text = Vec::new();
+    let mut piece = [0u8; TEXT_BYTES_MAX];
+    while text.len() < TEXT_BYTES_MAX {
+        let at = address.checked_add(text.len() as u64)?;
+        // Do not cross into the next page, which may be unmapped. Most strings are short.
+        let length = (PAGE_BYTES - at % PAGE_BYTES).min(256) as usize;
+        let length = sys::read_memory(thread, at, &mut piece[..length])
+            .ok()
+            .filter(|&length| length > 0)?;
+        if let Some(end) = piece[..length].iter().position(|&byte| byte == 0) {
+            text.extend_from_slice(&piece[..end]);
+            return Some(text);
+        }
+        text.extend_from_slice(&piece[..length]);
+    }
+    Some(text)
+}
+
+/// Converts another thread's directory descriptor and path into a path that this process can use.
+fn path_from_here(thread: u32, directory: i32, path: &[u8]) -> PathBuf {
+    let path = Path::new(std::ffi::OsStr::from_bytes(path));
+    if path.is_absolute() {
+        return path.to_owned();
+    }
+    let base = match directory {
+        libc::AT_FDCWD => format!("/proc/{thread}/cwd"),
+        number => format!("/proc/{thread}/fd/{number}"),
+    };
+    match path.as_os_str().is_empty() {
+        true => base.into(),
+        false => Path::new(&base).join(path),
+    }
+}
+
+/// Returns whether executing the file would change the effective user or group (setuid or setgid).
+pub fn gains_privilege(status: &Metadata) -> bool {
+    let user = status.mode() & libc::S_ISUID != 0 && status.uid() != rustix::process::geteuid().as_raw();
+    let group = status.mode() & (libc::S_ISGID | libc::S_IXGRP) == libc::S_ISGID | libc::S_IXGRP
+        && status.gid() != rustix::process::getegid().as_raw();
+    user || group
+}
+
+/// The namespaces, root and user that a process must share with the supervisor to be dispatched to a node.
+#[derive(Debug)]
+pub struct Surroundings {
+    namespaces: [u64; NAMESPACES.len()],
+    root: (u64, u64),
+    user: u32,
+    /// Device and inode of the process's executable.
+    program: (u64, u64),
+}
+
+impl Surroundings {
+    /// Reads the namespaces, root, user and executable of `process` (a pid or `self`).
+    pub fn of(process: &str) -> io::Result<Self> {
+        let mut namespaces = [0; NAMESPACES.len()];
+        for (namespace, name) in namespaces.iter_mut().zip(NAMESPACES) {
+            *namespace = fs::metadata(format!("/proc/{process}/ns/{name}"))?.ino();
+        }
+        let root = identity(&fs::metadata(format!("/proc/{process}/root"))?);
+        Ok(Self {
+            namespaces,
+            root,
+            user: fs::metadata(format!("/proc/{process}"))?.uid(),
+            program: identity(&fs::metadata(format!("/proc/{process}/exe"))?),
+        })
+    }
+
+    /// Returns whether `file` is the executable of the process that `self` describes.
+    pub fn is_own_program(&self, file: &Metadata) -> bool {
+        identity(file) == self.program
+    }
+
+    /// Returns whether `process` has the same namespaces, root and user.
+    pub fn has(&self, process: u32) -> bool {
+        Self::of(&process.to_string()).is_ok_and(|other| {
+            (other.namespaces, other.root, other.user) == (self.namespaces, self.root, self.user)
+        })
+    }
+}
+
+fn identity(file: &Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
+}
+
+/// The resource usage of a process, excluding its children.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Usage {
+    /// CPU time that would benefit from a node: user time plus at most as much system time.
+    pub cpu: Duration,
+    /// Resident set size in bytes.
+    pub memory: u64,
+    /// Whether the process was runnable when sampled.
+    pub is_ready: bool,
+}
+
+impl Usage {
+    /// Returns this usage with `before` subtracted from the CPU time.
+    pub fn since(self, before: Duration) -> Self {
+        Self {
+            cpu: self.cpu.saturating_sub(before),
+            ..self
+        }
+    }
+}
+
+/// Returns the parent pid of `process`.
+pub fn parent(process: u32) -> Option<u32> {
+    state(process).map(|(parent, _)| parent)
+}
+
+/// Returns a process's parent pid and resource usage. Also works for zombies.
+pub fn state(process: u32) -> Option<(u32, Usage)> {
+    let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).ok()?;
+    let mut fields = stat.get(stat.rfind(')')? + 2..)?.split_ascii_whitespace();
+    let is_ready = fields.next() == Some("R");
+    // Continue from field 4 of proc(5).
+    let mut fields = fields.map(|field| field.parse::<u64>().unwrap_or(0));
+    let parent = fields.next()?;
+    let (user, system) = (fields.nth(9)?, fields.next()?);
+    // Cap system time at user time. The excess is typically file operations, which would be round trips on a
+    // node.
+    let ticks = user + system.min(user);
+    let pages = fields.nth(8)?;
+    let rate = rustix::param::clock_ticks_per_second().max(1);
+    let used = Usage {
+        cpu: Duration::from_millis(ticks * 1000 / rate),
+        memory: pages * rustix::param::page_size() as u64,
+        is_ready,
+    };
+    Some((parent as u32, used))
+}
+
+/// Whether a process is stopped.
+pub fn is_stopped(process: u32) -> bool {
+    let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
+    stat.rfind(')')
+        .and_then(|end| stat.get(end + 2..))
+        .is_some_and(|state| state.starts_with('T'))
+}
+
+/// Returns a runnable thread of `process`, which can be stopped without interrupting a blocking call.
+pub fn ready_thread(process: u32) -> Option<u32> {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).ok()?;
+    let threads = threads.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    threads.into_iter().find(|&thread| {
+        let is_ready = |(_, used): (u32, Usage)| used.is_ready;
+        state(thread).is_some_and(is_ready)
+    })
+}
+
+/// Returns whether a thread has a seccomp filter other than the supervisor's.
+pub fn has_other_filter(thread: u32) -> bool {
+    let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
+    let count = status
+        .lines()
+        .find_map(|line| line.strip_prefix("Seccomp_filters:"));
+    count.is_none_or(|count| count.trim() != "1")
+}
+
+/// Returns the pid of the process that `thread` belongs to.
+pub fn process_of(thread: u32) -> Option<u32> {
+    let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
+    line.trim().parse().ok()
+}

@@ -1,0 +1,95 @@
+//! Lends the filter of a finished job to the supervisors of later jobs.
+//!
+//! A build server keeps the filter of the job that started it. That job's [keeper](crate::standby) passes the
+//! filter's listener to one supervisor at a time, and answers again when the connection closes. Other supervisors
+//! wait in the socket's backlog. The socket is abstract, so it vanishes with the keeper; both sides check the user.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use afield_proto::channel::{self, ChannelError, Incoming, Received};
+use afield_proto::runtime::RuntimeDir;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+
+/// Maximum number of supervisors that wait for one keeper, and of keepers that one supervisor asks.
+const PEERS_MAX: usize = 128;
+
+/// The start of the socket names of all keepers that belong to one agent.
+fn prefix(runtime: &RuntimeDir) -> String {
+    let mut hasher = DefaultHasher::new();
+    runtime.path().hash(&mut hasher);
+    format!("afield-keeper-{:x}-", hasher.finish())
+}
+
+fn socket() -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    Ok(rustix::net::socket_with(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        flags,
+        None,
+    )?)
+}
+
+fn is_same_user(connection: &OwnedFd) -> bool {
+    rustix::net::sockopt::socket_peercred(connection).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
+}
+
+/// Creates the socket on which a keeper offers its listener.
+pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
+    let (socket, name) = (socket()?, format!("{}{}", prefix(runtime), std::process::id()));
+    rustix::net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
+    rustix::net::listen(&socket, PEERS_MAX as i32)?;
+    Ok(socket)
+}
+
+/// Passes the listener to the next supervisor. Returns the connection, whose end is the end of the loan.
+pub fn lend(offer: &OwnedFd, listener: BorrowedFd<'_>) -> Option<OwnedFd> {
+    let connection = rustix::net::accept(offer).ok().filter(is_same_user)?;
+    channel::send_control(connection.as_fd(), 0, &(), Some(listener)).ok()?;
+    Some(connection)
+}
+
+/// A supervisor's connection to the keeper of another job.
+#[derive(Debug)]
+pub struct Loan {
+    pub connection: OwnedFd,
+    incoming: Incoming,
+}
+
+impl Loan {
+    /// Connects to all keepers.
+    pub fn request_all(runtime: &RuntimeDir) -> Vec<Self> {
+        let table = std::fs::read("/proc/net/unix").unwrap_or_default();
+        let (table, prefix) = (String::from_utf8_lossy(&table), prefix(runtime));
+        let names = table.lines().filter_map(|line| Some(line.split_once(" @")?.1));
+        // Accepted connections are listed under the same name.
+        let names: std::collections::BTreeSet<&str> =
+            names.filter(|name| name.starts_with(&prefix)).collect();
+        let connect = |name: &str| {
+            let connection = socket().ok()?;
+            rustix::net::connect(
+                &connection,
+                &SocketAddrUnix::new_abstract_name(name.as_bytes()).ok()?,
+            )
+            .ok()?;
+            is_same_user(&connection).then(|| Self {
+                connection,
+                incoming: Incoming::default(),
+            })
+        };
+        names.into_iter().filter_map(connect).take(PEERS_MAX).collect()
+    }
+
+    /// Returns the listener if it has just arrived. An error means that the keeper has exited.
+    pub fn receive(&mut self) -> Result<Option<OwnedFd>, ChannelError> {
+        if self.incoming.receive(self.connection.as_fd(), false)? == Received::End {
+            return Err(ChannelError::Closed);
+        }
+        self.incoming
+            .next_frame()?
+            .map(|_| self.incoming.take_descriptor())
+            .transpose()
+    }
+}

@@ -1,0 +1,306 @@
+//! `afield run --spread`: a job runs at home, and each program that it executes goes where there is room.
+//!
+//! The *supervisor* is the parent of the job's first process. A seccomp filter tells it of each `execve` below, and of calls that read resource usage ([`accounting`]); all else is native.
+//! A program that is to compute on a node is executed here first, as ever: so a parent in `vfork` goes on, and whatever fails does so
+//! natively. With its first instruction it executes this program instead ([`redirect`]), which takes it to the node ([`order`]). Pid, parent, descriptors and
+//! environment stay as they are. Whatever stays at home is never traced.
+//!
+//! The filter holds for all processes below for as long as they live, and without anybody to answer their `execve` would fail. So a [`standby`]
+//! answers when the supervisor has ended, or was killed. It is not the agent: that may be stopped. An agent that was started below the filter would have
+//! it with all its guests, so the supervisor starts one first.
+
+mod accounting;
+mod agent;
+mod balance;
+mod caller;
+mod event_loop;
+mod lending;
+pub mod local_starts;
+pub mod order;
+mod placing;
+mod programs;
+mod redirect;
+pub mod returned;
+mod servers;
+mod signals;
+mod standby;
+mod sys;
+mod ties;
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_deputy::run::Parent;
+use afield_home_sys::process::{self, Forked};
+use afield_home_sys::signals as masks;
+use afield_proto::channel::{self, ChannelError, Incoming};
+use afield_proto::client;
+use afield_proto::messages::ParentSupervisor;
+use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::without_numbers;
+use afield_sched::{Known, Pins, Program};
+use rustix::fs::{Mode, OFlags};
+use thiserror::Error;
+
+pub use caller::parent;
+use event_loop::{Supervised, Supervisor};
+use returned::Returning;
+pub use sys::{FILTER_FLAGS, filter_bytes};
+
+/// The configuration of a job whose programs are distributed over nodes.
+#[derive(Debug, Clone)]
+pub struct Spread {
+    /// The nodes available to the job, each with its user-visible name.
+    pub nodes: Vec<(Place, String)>,
+    /// Set if the job starts at home although the user named a node for it.
+    pub begun_here: Option<BegunHere>,
+    /// The `run --verbose` flag.
+    pub verbose: bool,
+    /// The agent's runtime directory.
+    pub runtime: RuntimeDir,
+    /// Programs whose placement the user has fixed.
+    pub pins: Pins,
+    /// The file that stores the programs' resource profiles.
+    pub profiles: PathBuf,
+    /// Arguments for starting afield as the agent if none is running. If empty, no agent is started.
+    pub agent_arguments: Vec<OsString>,
+}
+
+/// A job that was started at home because it ran poorly on its node before.
+#[derive(Debug, Clone)]
+pub struct BegunHere {
+    /// The program identity used to recognize later runs of the job.
+    pub program: Program,
+    /// The time that an earlier run lost on the node waiting for home. If this run uses more CPU time than
+    /// that, the next starts on the node again.
+    pub lost: Duration,
+}
+
+/// Why a job was not started.
+#[derive(Debug, Error)]
+pub enum SpreadError {
+    /// Creating a process, descriptor or other kernel resource failed.
+    #[error("{what}: {source}")]
+    Io {
+        /// The operation that failed.
+        what: &'static str,
+        /// The underlying OS error.
+        source: io::Error,
+    },
+    /// The job already runs on a node or under another supervisor. A process can have only one seccomp
+    /// listener.
+    #[error("its programs are already being spread")]
+    Supervised,
+    /// The job's first process could not install the seccomp filter.
+    #[error("the kernel does not let programs be sent to nodes: {0} (see `afield doctor`)")]
+    Filter(String),
+}
+
+/// Returns the program summaries stored in `profiles`, by descending CPU time.
+pub fn known(profiles: &Path) -> Vec<Known> {
+    placing::read(profiles).unwrap_or_default().by_name()
+}
+
+fn failed(what: &'static str) -> impl Fn(io::Error) -> SpreadError {
+    move |source| SpreadError::Io { what, source }
+}
+
+/// Runs a job under a supervisor and exits with the job's status. `execute` runs in the child: it executes
+/// the first program, or prints an error and returns an exit code.
+///
+/// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors.
+pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, SpreadError> {
+    process::frugal_memory();
+    occupy_standard_descriptors().map_err(failed("/dev/null"))?;
+    // Start the agent first, so that it does not inherit the filter.
+    let agent = agent::Connection::open(&spread);
+    let tracer = agent.as_ref().ok().and_then(agent::Connection::agent);
+    let pass = random()?;
+    let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
+    let first = || {
+        // Let the agent trace this process, so that it can migrate a long-running program.
+        if let Some(tracer) = tracer {
+            masks::allow_tracer(tracer);
+        }
+        let outcome = sys::install_filter(pass);
+        let installed = outcome.is_ok();
+        let said = match outcome {
+            Ok(listener) => channel::send_control(theirs.as_fd(), 0, &0, Some(listener.as_fd())),
+            Err(error) => {
+                let errno = error.raw_os_error().unwrap_or(libc::EIO);
+                channel::send_control(theirs.as_fd(), 0, &errno, None)
+            }
+        };
+        match installed && said.is_ok() {
+            true => execute(),
+            false => process::EXIT_OWN_FAILURE,
+        }
+    };
+    let (child, ours, inherited) = Inherited::fork(ours, first)?;
+    drop(theirs);
+    let listener = match take_listener(&ours, &spread.runtime) {
+        Ok(listener) => listener,
+        Err(why) => {
+            process::kill_and_reap(child);
+            inherited.put_back();
+            return Err(why);
+        }
+    };
+    drop(ours);
+    serve(
+        spread,
+        (child, Supervised::Child(child, listener)),
+        pass,
+        Some(agent),
+    )
+}
+
+/// Makes this process the parent of a job that starts on the only node of `spread`, and its supervisor if the
+/// job migrates home. Used on systems where only ancestors may trace a process. `execute` becomes the job's
+/// root deputy or returns an exit code. This process exits with the job's status, and the job is killed if
+/// this process dies.
+///
+/// The preconditions of [`run`] apply.
+pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
+    process::frugal_memory();
+    occupy_standard_descriptors().map_err(failed("/dev/null"))?;
+    let pass = random()?;
+    let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
+    let pid = std::process::id();
+    let parent = Parent {
+        supervisor: ParentSupervisor { pid, pass },
+        channel: Arc::new(theirs.into()),
+    };
+    let first = || {
+        process::end_with_parent(libc::SIGKILL);
+        // Wait until the supervisor has closed its inherited descriptors, so that peers notice when the job
+        // closes them.
+        let is_ready = rustix::io::read(&parent.channel, &mut [0]) == Ok(1);
+        match is_ready && std::os::unix::process::parent_id() == pid {
+            true => execute(parent),
+            false => process::EXIT_OWN_FAILURE,
+        }
+    };
+    let (child, ours, _) = Inherited::fork(ours, first)?;
+    let job = Supervised::Guest(child, Returning::new(ours.into()));
+    serve(spread, (child, job), pass, None)
+}
+
+/// Supervises a started job, then exits with its status.
+fn serve(
+    spread: Spread,
+    (child, job): (u32, Supervised),
+    pass: u64,
+    agent: Option<Result<agent::Connection, String>>,
+) -> ! {
+    match Supervisor::new(spread, job, pass, agent).and_then(Supervisor::serve) {
+        Ok(status) => process::die(status),
+        Err(error) => {
+            process::kill_and_reap(child);
+            let text = format!("afield: supervisor: {}\n", without_numbers(&error.to_string()));
+            let _ = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
+            process::exit(process::EXIT_OWN_FAILURE.into())
+        }
+    }
+}
+
+/// Inherited signal settings that the supervisor preserves for the job but changes for itself.
+struct Inherited {
+    mask: masks::Set,
+    ignores_children: bool,
+}
+
+impl Inherited {
+    /// Forks the job's first process. The child keeps the inherited settings, closes `ours`, and exits with
+    /// the result of `first`.
+    fn fork(ours: UnixStream, first: impl FnOnce() -> u8) -> Result<(u32, UnixStream, Self), SpreadError> {
+        let inherited = Self {
+            mask: masks::set_blocked(masks::ALL),
+            ignores_children: masks::ignored() & masks::only(libc::SIGCHLD) != 0,
+        };
+        match process::fork().map_err(io::Error::from_raw_os_error) {
+            Err(source) => {
+                masks::set_blocked(inherited.mask);
+                Err(failed("fork")(source))
+            }
+            Ok(Forked::Parent(child)) => {
+                if inherited.ignores_children {
+                    // The supervisor needs its children's exit statuses.
+                    let _ = masks::set_disposition(libc::SIGCHLD, masks::Disposition::Default, 0);
+                }
+                Ok((child, ours, inherited))
+            }
+            Ok(Forked::Child) => {
+                drop(ours);
+                masks::set_blocked(inherited.mask);
+                process::exit(first().into())
+            }
+        }
+    }
+
+    fn put_back(self) {
+        if self.ignores_children {
+            let _ = masks::set_disposition(libc::SIGCHLD, masks::Disposition::Ignore, 0);
+        }
+        masks::set_blocked(self.mask);
+    }
+}
+
+/// Fills closed standard descriptors with `/dev/null`, so that afield's own files cannot take their numbers.
+fn occupy_standard_descriptors() -> io::Result<()> {
+    let flags = OFlags::RDWR | OFlags::CLOEXEC;
+    loop {
+        let null = rustix::fs::open("/dev/null", flags, Mode::empty())?;
+        if null.as_raw_fd() > 2 {
+            return Ok(());
+        }
+        // Leak it: close-on-exec removes it when the job's first program starts.
+        let _ = null.into_raw_fd();
+    }
+}
+
+fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, SpreadError> {
+    let filter = |why: &dyn std::fmt::Display| SpreadError::Filter(why.to_string());
+    let mut incoming = Incoming::default();
+    let frame = incoming.wait_frame(socket.as_fd()).map_err(|error| match error {
+        ChannelError::Closed => filter(&"its first process died"),
+        error => filter(&error),
+    })?;
+    match afield_link::wire::decode::<i32>(&frame.payload) {
+        Ok(0) => incoming.take_descriptor().map_err(|error| filter(&error)),
+        Ok(libc::EBUSY) if is_afield(runtime) => Err(SpreadError::Supervised),
+        Ok(errno) => Err(filter(&io::Error::from_raw_os_error(errno))),
+        Err(error) => Err(filter(&error)),
+    }
+}
+
+/// Returns whether this process is a guest or has an ancestor that also runs afield.
+fn is_afield(runtime: &RuntimeDir) -> bool {
+    let own = std::process::id();
+    if client::ps(runtime).is_ok_and(|guests| guests.iter().any(|guest| guest.pid == own)) {
+        return true;
+    }
+    let program = |pid: u32| {
+        let program = std::fs::metadata(format!("/proc/{pid}/exe")).ok()?;
+        Some((program.dev(), program.ino()))
+    };
+    let this = program(own);
+    let parents = std::iter::successors(parent(own), |pid| parent(*pid));
+    this.is_some() && parents.take_while(|pid| *pid > 1).any(|pid| program(pid) == this)
+}
+
+/// Returns a random token that no program will pass by accident.
+pub fn random() -> Result<u64, SpreadError> {
+    let mut bytes = [0; 8];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+        .map_err(|errno| failed("random numbers")(errno.into()))?;
+    Ok(u64::from_ne_bytes(bytes))
+}

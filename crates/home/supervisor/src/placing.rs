@@ -1,0 +1,303 @@
+//! Program placement: wraps the `afield-sched` planner and persists its profiles between jobs.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use afield_link::control::Openness;
+use afield_link::machine::Cpus;
+use afield_proto::messages::{Capacity, Used};
+use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Site, Ticket, Use};
+
+/// The round-trip time assumed until one is measured.
+const ROUND_TRIP: Duration = Duration::from_millis(1);
+
+/// How long to avoid a node after it rejects a program.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// Interval between samples of home's load.
+const HOME_PAUSE: Duration = Duration::from_millis(250);
+
+/// The last reported state of a node.
+#[derive(Debug, Clone, Copy)]
+struct Node {
+    id: NodeId,
+    load: Option<Load>,
+    /// When to retry the node after it rejected a program.
+    again: Option<Instant>,
+}
+
+/// The planner together with its inputs: clock, machine loads and stored profiles.
+#[derive(Debug)]
+pub struct Placing {
+    planner: Planner,
+    began: Instant,
+    nodes: Vec<Node>,
+    home: Load,
+    /// Smoothed number of CPUs demanded by other work at home.
+    others: f64,
+    /// When to sample home's load next.
+    home_next: Instant,
+    /// The file that stores the programs' resource profiles.
+    file: PathBuf,
+    /// The profiles' change counter at startup.
+    changes: u64,
+}
+
+impl Placing {
+    /// Creates a planner for the named nodes. A node is used once its state has been reported.
+    pub fn new<'a>(names: impl Iterator<Item = &'a str>, file: PathBuf, pins: Pins) -> Self {
+        let cpus = Cpus::now();
+        let profiles = read(&file).unwrap_or_default();
+        let changes = profiles.changes();
+        let home = Load {
+            part: cpus.part(),
+            ..load(cpus.whole(), Duration::ZERO)
+        };
+        let mut planner = Planner::new(home, profiles, pins, std::process::id().into());
+        let nodes = names
+            .map(|name| Node {
+                id: planner.node(name),
+                load: None,
+                again: None,
+            })
+            .collect();
+        Self {
+            planner,
+            began: Instant::now(),
+            nodes,
+            home,
+            others: 0.0,
+            home_next: Instant::now(),
+            file,
+            changes,
+        }
+    }
+
+    /// Updates a node's capacity. `None` marks the node as unusable.
+    pub fn node(&mut self, index: usize, state: Option<Capacity>) {
+        let now = self.began.elapsed();
+        let Some(node) = self.nodes.get_mut(index) else {
+            return;
+        };
+        if let Some(state) = &state {
+            self.planner.set_cpu(node.id, state.cpu);
+        }
+        let taken = self.planner.most_taken(node.id);
+        node.load = state.map(|state| node_load(&state, taken));
+        if node.load.is_none() {
+            node.again = None;
+        }
+        if node.again.is_some() {
+            return;
+        }
+        match node.load {
+            Some(load) => self.planner.heard(Site::Node(node.id), load, now),
+            None => self.planner.lost(node.id, now),
+        }
+    }
+
+    /// Places a program. Returns its ticket and the node's index, or `None` for home.
+    pub fn place(&mut self, program: Program) -> (Ticket, Option<usize>) {
+        let placement = self.planner.place(program, self.began.elapsed());
+        let node = match placement.site {
+            Site::Home => None,
+            Site::Node(id) => self.nodes.iter().position(|node| node.id == id),
+        };
+        (placement.ticket, node)
+    }
+
+    /// Makes CPU-bound programs prefer nodes even when home is idle.
+    pub fn prefer_nodes(&mut self) {
+        self.planner.prefer_nodes();
+    }
+
+    /// Starts tracking a program that has migrated home from a node.
+    pub fn came_home(&mut self, program: Program) -> Ticket {
+        self.planner.came_home(program, self.began.elapsed())
+    }
+
+    /// Records that a program assigned to a node runs at home instead.
+    pub fn stayed(&mut self, ticket: Ticket) {
+        self.planner.stayed(ticket);
+    }
+
+    /// Records that a program at home spawns other programs.
+    pub fn executes(&mut self, ticket: Ticket) {
+        self.planner.executes(ticket);
+    }
+
+    /// Records that a program has hit an instruction that its node lacks.
+    pub fn missed_instruction(&mut self, ticket: Ticket) {
+        self.planner.missed_instruction(ticket);
+    }
+
+    /// Records that a program shares memory or IPC objects.
+    pub fn shares(&mut self, ticket: Ticket) {
+        self.planner.shares(ticket);
+    }
+
+    /// Records that a node rejected a program, and avoids it for `REFUSED_PAUSE`.
+    pub fn refused(&mut self, index: usize) {
+        let now = self.began.elapsed();
+        if let Some(node) = self.nodes.get_mut(index)
+            && node.load.is_some()
+        {
+            node.again = Some(Instant::now() + REFUSED_PAUSE);
+            self.planner.lost(node.id, now);
+        }
+    }
+
+    /// Samples home's load from other work, at most once per `HOME_PAUSE`. `own` returns the number of this
+    /// job's programs to exclude.
+    pub fn look_at_home(&mut self, own: impl FnOnce() -> usize) {
+        let now = Instant::now();
+        if now < self.home_next {
+            return;
+        }
+        self.home_next = now + HOME_PAUSE;
+        // In "0.20 0.18 0.12 1/80 11206", the fourth number counts runnable threads.
+        let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+        let wanting = text
+            .split([' ', '/'])
+            .nth(3)
+            .and_then(|count| count.parse::<f64>().ok());
+        // Subtract one for the supervisor itself.
+        let others = (wanting.unwrap_or(0.0) - 1.0 - own() as f64).max(0.0);
+        let others = Cpus::now().taken_by(others);
+        self.others += (others - self.others) * 0.5;
+        let home = Load {
+            busy: self.others,
+            ..self.home
+        };
+        self.planner.heard(Site::Home, home, self.began.elapsed());
+    }
+
+    /// Re-enables nodes whose back-off has expired.
+    pub fn try_again(&mut self) {
+        let (now, time) = (self.began.elapsed(), Instant::now());
+        for node in &mut self.nodes {
+            if node.again.is_some_and(|again| again <= time) {
+                node.again = None;
+                if let Some(load) = node.load {
+                    self.planner.heard(Site::Node(node.id), load, now);
+                }
+            }
+        }
+    }
+
+    /// Reports a running program's CPU time on its current machine. `is_ready` means that it is runnable,
+    /// which is known only at home.
+    pub fn computes(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool) {
+        self.planner.used(ticket, cpu, is_ready, self.began.elapsed());
+    }
+
+    /// Returns the program to migrate, if any, and the target node's index (`None` for home).
+    pub fn relocate(&mut self) -> Option<(Ticket, Option<usize>)> {
+        let relocation = self.planner.relocate(self.began.elapsed())?;
+        let node = match relocation.to {
+            Site::Home => None,
+            Site::Node(id) => Some(id.index()),
+        };
+        Some((relocation.ticket, node))
+    }
+
+    /// Reports the result of a migration: its cost, or `None` if it failed.
+    pub fn relocated(&mut self, cost: Option<Duration>) {
+        self.planner.relocated(cost, self.began.elapsed());
+    }
+
+    /// Cancels the proposed migration because the program is currently blocked.
+    pub fn postponed(&mut self) {
+        self.planner.postponed();
+    }
+
+    /// Stops tracking a program without learning from it.
+    pub fn forget(&mut self, ticket: Ticket) {
+        self.planner.forgotten(ticket);
+    }
+
+    /// Records the exit and resource usage of a program at home.
+    pub fn ended_at_home(&mut self, ticket: Ticket, cpu: Duration, memory: u64) {
+        let run = Use {
+            cpu,
+            memory,
+            home: None,
+        };
+        self.planner.ended(ticket, &run, self.began.elapsed());
+    }
+
+    /// Records the exit of a program on a node, with its resource usage if known.
+    pub fn ended_on_node(&mut self, ticket: Ticket, used: Option<Used>) {
+        match used {
+            None => self.planner.forgotten(ticket),
+            Some(used) => {
+                // Otherwise a busy home would dispatch a build tool every time, and its whole build with it.
+                if used.executes {
+                    self.planner.executes(ticket);
+                }
+                let run = Use {
+                    cpu: used.cpu,
+                    memory: used.memory_bytes,
+                    home: Some((used.home_calls, used.home_bytes)),
+                };
+                self.planner.ended(ticket, &run, self.began.elapsed());
+            }
+        }
+    }
+
+    /// Saves the profiles for later jobs if they have changed.
+    pub fn keep(&self) -> io::Result<()> {
+        let mut profiles = self.planner.profiles().clone();
+        if profiles.changes() == self.changes {
+            return Ok(());
+        }
+        // Another job may have saved its profiles in the meantime.
+        if let Some(others) = read(&self.file) {
+            profiles.merge(others);
+        }
+        if let Some(folder) = self.file.parent() {
+            std::fs::create_dir_all(folder)?;
+        }
+        let beside = self.file.with_extension(std::process::id().to_string());
+        std::fs::write(&beside, profiles.encode())?;
+        std::fs::rename(&beside, &self.file)
+    }
+}
+
+/// Reads stored profiles. Returns `None` if the file is missing or invalid.
+pub fn read(file: &std::path::Path) -> Option<Profiles> {
+    Profiles::decode(&std::fs::read(file).ok()?).ok()
+}
+
+/// Converts a node's report into the planner's `Load`, excluding the `taken` CPUs that this job uses.
+fn node_load(state: &Capacity, taken: f64) -> Load {
+    let round_trip = state.round_trip.unwrap_or(ROUND_TRIP);
+    let Some(said) = state.load else {
+        return load(state.cpus, round_trip);
+    };
+    Load {
+        cpus: said.cpus,
+        busy: said.taken_by_others() + (said.used - taken).max(0.0),
+        memory_free: said.memory_free,
+        // Relative to home, whose speed is 1.
+        speed: said.speed / state.home_speed,
+        part: said.part,
+        round_trip,
+        rate: None,
+        closed: said.openness != Openness::Open,
+    }
+}
+
+fn load(cpus: u32, round_trip: Duration) -> Load {
+    Load {
+        cpus,
+        busy: 0.0,
+        memory_free: u64::MAX,
+        speed: 1.0,
+        part: 1.0,
+        round_trip,
+        rate: None,
+        closed: false,
+    }
+}

@@ -1,0 +1,184 @@
+//! Tracks a job's running programs and schedules the sampling of their resource usage.
+//!
+//! A typical program exits within milliseconds and costs little more than a descriptor. A program that runs
+//! for [`LOOK_FIRST`] is sampled from then on, and its exit wakes the supervisor.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::time::{Duration, Instant};
+
+use afield_sched::Ticket;
+use rustix::event::{Timespec, epoll};
+
+use crate::caller::Usage;
+
+/// Maximum number of tracked programs. Further programs run at home and are not profiled.
+const PROGRAMS_MAX: usize = 16 << 10;
+
+/// Delay before a program's first sample. The interval then doubles with each sample.
+const LOOK_FIRST: Duration = Duration::from_millis(25);
+
+/// Maximum interval between samples of a program.
+const LOOK_LAST: Duration = Duration::from_secs(2);
+
+/// Maximum number of exit events collected at once.
+const ENDS: usize = 64;
+
+/// A running program that the supervisor tracks.
+#[derive(Debug)]
+pub struct Running {
+    /// The program's id in the planner.
+    pub ticket: Ticket,
+    /// The index of the program's node, or `None` for home.
+    pub node: Option<usize>,
+    /// CPU time that the process used before executing this program.
+    pub before: Duration,
+    /// The program's resource usage at the last sample.
+    pub used: Usage,
+    /// Whether the program has been sampled at least once.
+    pub is_old: bool,
+    started: Instant,
+    look: Instant,
+    /// A pidfd that reports the process's exit.
+    end: OwnedFd,
+}
+
+/// The job's running programs, by pid.
+#[derive(Debug)]
+pub struct Programs {
+    running: HashMap<u32, Running>,
+    looks: BTreeSet<(Instant, u32)>,
+    /// An epoll instance for the exits of programs not yet sampled. It is only polled, never waited on.
+    young: OwnedFd,
+}
+
+impl Programs {
+    /// Creates an empty table.
+    pub fn new() -> io::Result<Self> {
+        Ok(Self {
+            running: HashMap::new(),
+            looks: BTreeSet::new(),
+            young: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+        })
+    }
+
+    /// Returns the internal epoll descriptor, which must stay open.
+    pub fn descriptor(&self) -> RawFd {
+        self.young.as_raw_fd()
+    }
+
+    /// Returns whether another program can be tracked.
+    pub fn has_room(&self) -> bool {
+        self.running.len() < PROGRAMS_MAX
+    }
+
+    /// Starts tracking the program that `process` executes. `end` is the process's pidfd.
+    pub fn begin(
+        &mut self,
+        process: u32,
+        (ticket, node): (Ticket, Option<usize>),
+        before: Duration,
+        end: OwnedFd,
+    ) -> io::Result<()> {
+        let data = epoll::EventData::new_u64(process.into());
+        epoll::add(&self.young, &end, data, epoll::EventFlags::IN)?;
+        let started = Instant::now();
+        let look = started + LOOK_FIRST;
+        self.looks.insert((look, process));
+        let running = Running {
+            ticket,
+            node,
+            before,
+            used: Usage::default(),
+            is_old: false,
+            started,
+            look,
+            end,
+        };
+        self.running.insert(process, running);
+        Ok(())
+    }
+
+    /// Returns the program that `process` is running.
+    pub fn get(&self, process: u32) -> Option<&Running> {
+        self.running.get(&process)
+    }
+
+    /// Returns a mutable reference to the program that `process` is running.
+    pub fn get_mut(&mut self, process: u32) -> Option<&mut Running> {
+        self.running.get_mut(&process)
+    }
+
+    /// Returns the pid of the program with this ticket.
+    pub fn process_of(&self, ticket: Ticket) -> Option<u32> {
+        let mut all = self.running.iter();
+        all.find(|(_, running)| running.ticket == ticket)
+            .map(|(process, _)| *process)
+    }
+
+    /// Stops tracking the program in `process` and returns its record.
+    pub fn take(&mut self, process: u32) -> Option<Running> {
+        let running = self.running.remove(&process)?;
+        self.looks.remove(&(running.look, process));
+        Some(running)
+    }
+
+    /// Counts the programs at home that have used CPU time. The rest are mostly waiting for other processes.
+    pub fn computing_here(&self) -> usize {
+        let computes = |running: &&Running| running.node.is_none() && !running.used.cpu.is_zero();
+        self.running.values().filter(computes).count()
+    }
+
+    /// Returns the processes that exited before their first sample.
+    pub fn ended_young(&self) -> Vec<u32> {
+        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; ENDS];
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        // Any further exits are collected by the next call.
+        match epoll::wait(&self.young, &mut events[..], Some(&now)) {
+            Ok((ended, _)) => ended.iter().map(|event| event.data.u64() as u32).collect(),
+            Err(_) => Vec::new(),
+        }
+    }
+
+    /// Returns whether any program is running on a node.
+    pub fn is_any_away(&self) -> bool {
+        self.running.values().any(|running| running.node.is_some())
+    }
+
+    /// Returns when the next sample is due.
+    pub fn next_look(&self) -> Option<Instant> {
+        self.looks.first().map(|(at, _)| *at)
+    }
+
+    /// Returns a process whose sample is due, and schedules its next one.
+    pub fn due(&mut self, now: Instant) -> Option<u32> {
+        let (at, process) = self.looks.first().copied().filter(|(at, _)| *at <= now)?;
+        self.looks.remove(&(at, process));
+        if let Some(running) = self.running.get_mut(&process) {
+            running.look = now + running.started.elapsed().clamp(LOOK_FIRST, LOOK_LAST);
+            self.looks.insert((running.look, process));
+        }
+        Some(process)
+    }
+
+    /// Marks a program as long-running by moving its pidfd to `epoll`. Returns `false` if it is already
+    /// marked or unknown.
+    pub fn grow_old(&mut self, process: u32, epoll: impl AsFd) -> bool {
+        let Some(running) = self.running.get_mut(&process) else {
+            return false;
+        };
+        if std::mem::replace(&mut running.is_old, true) {
+            return false;
+        }
+        let data = epoll::EventData::new_u64(process.into());
+        let _ = epoll::delete(&self.young, &running.end);
+        // If this fails, the program's end is noticed only if its process calls `execve` again.
+        let _ = epoll::add(epoll, &running.end, data, epoll::EventFlags::IN);
+        true
+    }
+}

@@ -1,0 +1,100 @@
+//! Makes a process that has just executed a program execute afield instead, which starts the program on a
+//! node.
+//!
+//! The process is stopped at its exec event, so its stack has the kernel's initial layout: `argc`, the
+//! argument pointers, then the environment pointers. Additional arguments are prepended, overwriting `argc`,
+//! and eight bytes of code at the entry point call `execve`. If that fails, everything is restored and the
+//! program runs at home.
+
+use std::ffi::CString;
+use std::io;
+
+use crate::sys::{self, Registers};
+
+/// Machine code for `mov eax, SYS_execve; syscall; int3`.
+const CODE: u64 = u64::from_le_bytes([0xb8, libc::SYS_execve as u8, 0, 0, 0, 0x0f, 0x05, 0xcc]);
+
+/// The code segment selector of 64-bit programs.
+const CODE_SEGMENT: u64 = 0x33;
+
+/// Maximum `argc` of a redirected program. The count is used to locate the environment.
+const ARGUMENTS_MAX: u64 = 1 << 20;
+
+/// Stack space below the arguments that the kernel has already mapped.
+const STACK_BYTES: usize = 64 << 10;
+
+/// The state to restore if the injected `execve` fails.
+#[derive(Debug, Clone)]
+pub struct Undo {
+    registers: Registers,
+    code: u64,
+    arguments: u64,
+}
+
+/// Patches a process stopped at its exec event to execute `program` when resumed, with `first` prepended to
+/// its arguments. `pass` is given as the fourth argument of `execve`.
+pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io::Result<Undo> {
+    let registers = sys::registers(pid)?;
+    if registers.cs != CODE_SEGMENT {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let undo = Undo {
+        registers,
+        code: sys::peek(pid, registers.rip)?,
+        arguments: sys::peek(pid, registers.rsp)?,
+    };
+    if undo.arguments > ARGUMENTS_MAX {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    // Layout: the strings, then their pointers. The last pointer overwrites `argc`.
+    let texts: usize = first
+        .iter()
+        .chain([program])
+        .map(|text| text.as_bytes_with_nul().len())
+        .sum();
+    let list = registers.rsp + 8 - 8 * first.len() as u64;
+    let start = (list - texts as u64) & !7;
+    let length = (registers.rsp + 8 - start) as usize;
+    if length > STACK_BYTES {
+        return Err(io::ErrorKind::ArgumentListTooLong.into());
+    }
+    let mut image = Vec::with_capacity(length);
+    let mut addresses = Vec::with_capacity(8 * first.len());
+    for text in first {
+        addresses.extend_from_slice(&(start + image.len() as u64).to_ne_bytes());
+        image.extend_from_slice(text.as_bytes_with_nul());
+    }
+    let path = start + image.len() as u64;
+    image.extend_from_slice(program.as_bytes_with_nul());
+    image.resize((list - start) as usize, 0);
+    image.extend_from_slice(&addresses);
+    sys::write_memory(pid, start, &image)?;
+    let changed = Registers {
+        rdi: path,
+        rsi: list,
+        rdx: registers.rsp + 8 * (undo.arguments + 2),
+        r10: pass,
+        orig_rax: u64::MAX,
+        ..registers
+    };
+    let made = sys::poke(pid, registers.rip, CODE).and_then(|()| sys::set_registers(pid, &changed));
+    match made {
+        Ok(()) => Ok(undo),
+        Err(error) => {
+            put_back(pid, &undo)?;
+            Err(error)
+        }
+    }
+}
+
+/// Restores a stopped process after the injected `execve` failed, so that it runs its original program.
+pub fn put_back(pid: u32, undo: &Undo) -> io::Result<()> {
+    sys::write_memory(pid, undo.registers.rsp, &undo.arguments.to_ne_bytes())?;
+    sys::poke(pid, undo.registers.rip, undo.code)?;
+    let registers = Registers {
+        rax: 0,
+        orig_rax: u64::MAX,
+        ..undo.registers
+    };
+    sys::set_registers(pid, &registers)
+}

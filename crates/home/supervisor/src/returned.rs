@@ -1,0 +1,188 @@
+//! The supervisor of a job that migrated home because it spent most of its time on the node waiting for round
+//! trips.
+//!
+//! The job is treated as [spread](super) over that one node: short programs run at home, and CPU-bound ones
+//! return to the node. The agent sends the supervisor each process that migrates home ([`Returning`]), with
+//! the listener of its seccomp filter. The supervisor may outlive the agent.
+//!
+//! Normally the agent starts the supervisor on demand ([`follow`]), and it exits when no process uses its
+//! filters. Where only ancestors may trace a process, it is instead the parent of the job's first process
+//! from the start ([`supervise`](super::supervise)).
+
+use std::convert::Infallible;
+use std::ffi::{CString, OsString};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+
+use afield_home_sys::{process, signals};
+use afield_link::frame::Kind;
+use afield_link::wire;
+use afield_proto::channel::{ChannelError, Incoming, Received};
+use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
+use afield_sched::{Pins, Program};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use serde::{Deserialize, Serialize};
+
+use crate::agent::Connection;
+use crate::event_loop::{Supervised, Supervisor};
+use crate::order::{from_digits, to_digits};
+use crate::{Spread, caller};
+
+/// The command-line word that runs afield as the supervisor of a job that migrated home. An [`Instruction`]
+/// follows it, and standard input is the channel from the agent.
+pub const WORD: &str = "supervise-returned";
+
+/// The startup parameters that the agent passes to the supervisor.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Instruction {
+    /// The node to which programs are dispatched.
+    pub place: Place,
+    /// The node's user-visible name.
+    pub place_name: String,
+    /// The agent's runtime directory.
+    pub runtime: Vec<u8>,
+    /// The file that stores the programs' resource profiles.
+    pub profiles: Vec<u8>,
+    /// Names of the programs pinned to home, and of those pinned to nodes.
+    pub pins: (Vec<String>, Vec<String>),
+    /// The token that lets an `execve` bypass the job's seccomp filters.
+    pub pass: u64,
+}
+
+impl Instruction {
+    /// Encodes the parameters as a command-line argument.
+    pub fn encode(&self) -> Result<CString, wire::WireError> {
+        Ok(to_digits(&wire::encode(self)?))
+    }
+}
+
+/// Announces a process that has migrated home but not yet resumed. Its seccomp listener is attached.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Returned {
+    /// The migrated process's pid.
+    pub pid: u32,
+    /// The process's arguments, joined by spaces.
+    pub command: String,
+}
+
+/// The channel on which the agent announces processes that migrate home.
+#[derive(Debug)]
+pub struct Returning {
+    socket: OwnedFd,
+    incoming: Incoming,
+}
+
+impl Returning {
+    /// Wraps a socket whose other end belongs to the agent.
+    pub fn new(socket: OwnedFd) -> Self {
+        Self {
+            socket,
+            incoming: Incoming::default(),
+        }
+    }
+
+    /// Releases the job's first process, which waits for a byte on the other end before passing that end to
+    /// the agent.
+    pub fn let_begin(&self) -> std::io::Result<()> {
+        rustix::io::write(&self.socket, &[0])?;
+        Ok(())
+    }
+
+    /// Returns the socket, for polling.
+    pub fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+
+    /// Returns the next announced process and its seccomp listener, without blocking.
+    fn next(&mut self) -> Result<Option<(Returned, OwnedFd)>, ChannelError> {
+        loop {
+            if let Some(frame) = self.incoming.next_frame()? {
+                if frame.kind == Kind::Control {
+                    let returned = wire::decode(&frame.payload)?;
+                    return Ok(Some((returned, self.incoming.take_descriptor()?)));
+                }
+                continue;
+            }
+            match self.incoming.receive(self.socket.as_fd(), false)? {
+                Received::Some => {}
+                Received::Nothing => return Ok(None),
+                Received::End => return Err(ChannelError::Closed),
+            }
+        }
+    }
+}
+
+/// Runs this process as the supervisor of a job that migrated home. Returns only on failure.
+pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
+    process::frugal_memory();
+    let word = words.into_iter().next().unwrap_or_default().into_vec();
+    let instruction = from_digits(&word).and_then(|bytes| wire::decode::<Instruction>(&bytes).ok());
+    let input = rustix::stdio::stdin();
+    let Some(instruction) = instruction.filter(|_| rustix::net::sockopt::socket_type(input).is_ok()) else {
+        return Err(format!("`{WORD}` is for the agent"));
+    };
+    let failed = |error: std::io::Error| format!("supervisor: {error}");
+    // Duplicate the channel, because the supervisor replaces its standard input.
+    let socket = rustix::io::fcntl_dupfd_cloexec(input, 3).map_err(|errno| failed(errno.into()))?;
+    let _ = std::fs::write("/proc/self/comm", "afield-returned");
+    let (stay, go) = instruction.pins;
+    let spread = Spread {
+        nodes: vec![(instruction.place, instruction.place_name)],
+        verbose: false,
+        begun_here: None,
+        runtime: RuntimeDir::at(OsString::from_vec(instruction.runtime)),
+        pins: Pins { stay, go },
+        profiles: PathBuf::from(OsString::from_vec(instruction.profiles)),
+        // Do not restart an agent that the user has stopped.
+        agent_arguments: Vec::new(),
+    };
+    signals::set_blocked(signals::ALL);
+    let agent = Connection::open(&spread);
+    let job = Supervised::Returned(Returning::new(socket));
+    let status = Supervisor::new(spread, job, instruction.pass, Some(agent))
+        .and_then(Supervisor::serve)
+        .map_err(failed)?;
+    process::die(status)
+}
+
+impl Supervisor {
+    /// Starts supervising the processes that have migrated home.
+    pub(crate) fn take_returned(&mut self) {
+        while let Some(returning) = &mut self.returning {
+            match returning.next() {
+                Ok(Some((returned, listener))) => {
+                    self.listen_to(listener);
+                    self.follow_returned(&returned);
+                    // Until now the supervisor has not needed the node.
+                    self.connect_first();
+                }
+                Ok(None) => break,
+                // The channel is closed, so no more processes will arrive.
+                Err(_) => self.returning = None,
+            }
+        }
+    }
+
+    /// Tracks a process that has migrated home, so that it can move back if it becomes CPU-bound.
+    fn follow_returned(&mut self, returned: &Returned) {
+        let process = returned.pid;
+        let end = Pid::from_raw(process as i32).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
+        let path = std::fs::read_link(format!("/proc/{process}/exe"));
+        let (Some(Ok(end)), Ok(path), Some((_, used))) = (end, path, caller::state(process)) else {
+            return;
+        };
+        let arguments: Vec<&str> = returned.command.split(' ').collect();
+        let ticket = self
+            .placing
+            .came_home(Program::new(path.as_os_str().as_bytes(), &arguments));
+        if self
+            .running
+            .begin(process, (ticket, None), used.cpu, end)
+            .is_err()
+        {
+            self.placing.forget(ticket);
+        }
+    }
+}

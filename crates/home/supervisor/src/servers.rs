@@ -1,0 +1,88 @@
+//! Build tools whose compilers are children of a long-lived server.
+
+use std::os::unix::fs::MetadataExt;
+
+use afield_home_sys::proc;
+use afield_home_sys::ptrace_scope::Scope;
+
+#[derive(Debug)]
+pub struct Tool {
+    pub name: &'static str,
+    /// The programs by which users run it.
+    clients: &'static [&'static str],
+    is_server: fn(u32) -> bool,
+    stop_command: &'static str,
+}
+
+static TOOLS: [Tool; 3] = [
+    Tool {
+        name: "sccache",
+        clients: &["sccache"],
+        is_server: |pid| {
+            let port = |pid| proc::variable(pid, "SCCACHE_SERVER_PORT");
+            proc::read(&format!("{pid}/comm")).is_ok_and(|name| name == "sccache\n")
+                && proc::variable(pid, "SCCACHE_START_SERVER").is_some()
+                && port(pid) == port(std::process::id())
+        },
+        stop_command: "sccache --stop-server",
+    },
+    Tool {
+        name: "Gradle",
+        clients: &["gradle", "gradlew"],
+        is_server: |pid| has_argument(pid, &[GRADLE_SERVER]),
+        stop_command: "gradle --stop",
+    },
+    Tool {
+        name: "Bazel",
+        clients: &["bazel", "bazelisk", "bazel-real"],
+        is_server: |pid| has_argument(pid, &[BAZEL_SERVER]),
+        stop_command: "bazel shutdown",
+    },
+];
+
+const GRADLE_SERVER: &str = "org.gradle.launcher.daemon.bootstrap.GradleDaemon";
+const BAZEL_SERVER: &str = "bazel(";
+
+fn has_argument(pid: u32, prefixes: &[&str]) -> bool {
+    let arguments = proc::bytes(&format!("{pid}/cmdline")).unwrap_or_default();
+    let mut arguments = arguments.split(|byte| *byte == 0);
+    arguments.any(|argument| {
+        prefixes
+            .iter()
+            .any(|prefix| argument.starts_with(prefix.as_bytes()))
+    })
+}
+
+/// Whether a process is a JVM that is, or may start, a server. On a node it would keep all its compilers there.
+pub fn is_java_tool(pid: u32) -> bool {
+    has_argument(pid, &[GRADLE_SERVER, "-Dorg.gradle.appname=", BAZEL_SERVER])
+}
+
+impl Tool {
+    pub fn of_client(program: &str) -> Option<&'static Self> {
+        TOOLS.iter().find(|tool| tool.clients.contains(&program))
+    }
+
+    /// Tells the user what to do if the programs of this tool's server cannot be spread.
+    pub fn advice(&self) -> Option<String> {
+        let Self {
+            name, stop_command, ..
+        } = self;
+        if Scope::here() == Scope::Descendants {
+            return Some(format!(
+                "programs that a detached {name} server starts are not spread, because only ancestors may \
+                 trace them; `sysctl kernel.yama.ptrace_scope=0` allows it"
+            ));
+        }
+        let user = rustix::process::geteuid().as_raw();
+        let entries = std::fs::read_dir("/proc").ok()?.flatten();
+        let pid = entries
+            .filter(|entry| entry.metadata().is_ok_and(|status| status.uid() == user))
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .find(|&pid| (self.is_server)(pid) && !proc::has_added_filter(pid))?;
+        Some(format!(
+            "the {name} server (pid {pid}) was started outside `afield run --spread`, so the programs that it \
+             starts are not spread; run `{stop_command}`, then build again"
+        ))
+    }
+}

@@ -1,0 +1,163 @@
+//! Signal handling for the supervisor, which other processes regard as the job.
+//!
+//! Signals sent to the whole process group, such as those from terminal keys, already reach the job. All
+//! others are forwarded to its first process. The kernel does not distinguish the two, so the supervisor asks
+//! a *witness*, a helper process in the same group, whether it also received the signal.
+
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use afield_abi::siginfo::INFO_BYTES;
+use afield_home_sys::process::{self, Forked};
+use afield_home_sys::signals::{self, Set};
+
+/// Timeout for a reply from the witness process, which may be stopped.
+const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
+
+/// Receives and classifies the supervisor's signals, all of which are blocked.
+#[derive(Debug)]
+pub struct Signals {
+    descriptor: OwnedFd,
+    witness: u32,
+    question: UnixStream,
+    /// Sequence number of the last query to the witness process. Replies echo it, so that a late reply is not
+    /// mistaken for the next.
+    number: u8,
+}
+
+/// The classification of a signal that the supervisor received.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Signal {
+    /// A child changed state (`SIGCHLD`).
+    Child,
+    /// The signal must be forwarded to the job's first process.
+    ForJob(i32),
+    /// The signal went to the process group, so the job already has it.
+    Known,
+}
+
+impl Signals {
+    /// Creates the `signalfd` and forks the witness process. The caller must be single-threaded and have all
+    /// signals blocked.
+    pub fn take() -> io::Result<Self> {
+        let (question, answer) = UnixStream::pair()?;
+        question.set_read_timeout(Some(ANSWER_TIME_MAX))?;
+        match process::fork().map_err(io::Error::from_raw_os_error)? {
+            Forked::Child => {
+                process::end_with_parent(libc::SIGKILL);
+                let _ = std::fs::write("/proc/self/comm", "afield-signals");
+                process::close_all_but(&[answer.as_raw_fd()]);
+                let _ = witness(answer);
+                process::exit(0)
+            }
+            Forked::Parent(witness) => {
+                let mut taken = Self {
+                    descriptor: signals::descriptor(signals::ALL)?,
+                    witness,
+                    question,
+                    number: 0,
+                };
+                // The first reply proves that the witness has closed the job's descriptors.
+                let _ = taken.seen();
+                Ok(taken)
+            }
+        }
+    }
+
+    /// Returns the `signalfd`, for polling.
+    pub fn as_fd(&self) -> BorrowedFd<'_> {
+        self.descriptor.as_fd()
+    }
+
+    /// Returns the internal descriptors, which must stay open.
+    pub fn descriptors(&self) -> [RawFd; 2] {
+        [self.descriptor.as_raw_fd(), self.question.as_raw_fd()]
+    }
+
+    /// Returns the pid of the helper process that detects group-directed signals.
+    pub fn witness(&self) -> u32 {
+        self.witness
+    }
+
+    /// Dequeues and classifies the next pending signal, if any.
+    pub fn next(&mut self) -> Option<Signal> {
+        let mut info = [0u8; INFO_BYTES];
+        match rustix::io::read(&self.descriptor, &mut info) {
+            Ok(INFO_BYTES) => {}
+            _ => return None,
+        }
+        let signal = i32::from_ne_bytes([info[0], info[1], info[2], info[3]]);
+        if signal == libc::SIGCHLD {
+            return Some(Signal::Child);
+        }
+        // The kernel holds a lock until a group signal has reached every member. This no-op call waits for
+        // that lock.
+        let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
+        match self.seen() {
+            Ok(seen) if seen & signals::only(signal) == 0 => Some(Signal::ForJob(signal)),
+            _ => Some(Signal::Known),
+        }
+    }
+
+    /// Returns the signals that the witness process has received since its last timely reply.
+    fn seen(&mut self) -> io::Result<Set> {
+        self.number = self.number.wrapping_add(1);
+        self.question.write_all(&[self.number])?;
+        let mut seen = 0;
+        loop {
+            let mut answer = [0; 9];
+            self.question.read_exact(&mut answer)?;
+            let [number, set @ ..] = answer;
+            seen |= Set::from_ne_bytes(set);
+            if number == self.number {
+                return Ok(seen);
+            }
+        }
+    }
+
+    /// Kills and reaps the witness process.
+    pub fn leave(self) {
+        process::kill_and_reap(self.witness);
+    }
+}
+
+fn witness(mut answer: UnixStream) -> io::Result<()> {
+    loop {
+        let mut number = [0];
+        answer.read_exact(&mut number)?;
+        let mut seen: Set = 0;
+        while let Some(info) = signals::take_pending(signals::ALL) {
+            seen |= signals::only(i32::from_ne_bytes([info[0], info[1], info[2], info[3]]));
+        }
+        answer.write_all(&[&number[..], &seen.to_ne_bytes()].concat())?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_answer_is_not_taken_for_the_next() {
+        let (question, mut witness) = UnixStream::pair().unwrap();
+        question.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+        let mut signals = Signals {
+            descriptor: question.try_clone().unwrap().into(),
+            witness: 0,
+            question,
+            number: 0,
+        };
+        let mut answer = |number: u8, set: Set| {
+            let answer = [&[number][..], &set.to_ne_bytes()].concat();
+            witness.write_all(&answer).unwrap();
+        };
+        assert!(signals.seen().is_err());
+        answer(1, 0b01);
+        answer(2, 0b10);
+        assert_eq!(signals.seen().unwrap(), 0b11);
+        answer(3, 0);
+        assert_eq!(signals.seen().unwrap(), 0);
+    }
+}

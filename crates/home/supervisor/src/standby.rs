@@ -1,0 +1,83 @@
+//! Serves the seccomp listener after the supervisor exits. Otherwise processes that outlive the job, such as
+//! a compiler daemon, could not call `execve`.
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+
+use afield_home_sys::process::{self, Forked};
+use afield_proto::runtime::RuntimeDir;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use crate::{lending, sys};
+
+/// A standby process that takes over the seccomp listener when the supervisor exits, even if it is killed.
+#[derive(Debug)]
+pub struct Keeper(u32);
+
+impl Keeper {
+    /// Starts it. The caller has one thread. With a runtime directory it [lends](lending) the listener to later jobs.
+    pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
+        let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
+        let supervisor = pidfd_open(supervisor, PidfdFlags::empty())?;
+        match process::fork().map_err(io::Error::from_raw_os_error)? {
+            Forked::Parent(pid) => Ok(Self(pid)),
+            Forked::Child => {
+                process::new_session();
+                process::default_signals();
+                let _ = rustix::process::chdir("/");
+                let _ = std::fs::write("/proc/self/comm", "afield-keeper");
+                let mut own = [listener.as_raw_fd(), supervisor.as_raw_fd()];
+                own.sort_unstable();
+                process::close_all_but(&own);
+                // Without the socket, programs below this filter run at home.
+                let offer = runtime.and_then(|runtime| lending::offer(runtime).ok());
+                keep(listener, supervisor, offer.as_ref());
+                process::exit(0)
+            }
+        }
+    }
+
+    /// Kills the standby process if no process uses the filter any more. Called when the supervisor is done
+    /// with `listener`.
+    pub fn leave(self, listener: BorrowedFd<'_>) {
+        if is_unused(listener) {
+            process::kill_and_reap(self.0);
+        }
+    }
+}
+
+fn is_unused(listener: BorrowedFd<'_>) -> bool {
+    let mut polls = [PollFd::from_borrowed_fd(listener, PollFlags::IN)];
+    let now = rustix::event::Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    poll(&mut polls, Some(&now)).is_ok() && polls[0].revents().contains(PollFlags::HUP)
+}
+
+fn keep(listener: BorrowedFd<'_>, supervisor: OwnedFd, offer: Option<&OwnedFd>) {
+    // Becomes readable when the supervisor that serves the filter has exited.
+    let mut supervisor = Some(supervisor);
+    loop {
+        if let Some(supervisor) = supervisor.take() {
+            let _ = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&supervisor, PollFlags::IN)], None));
+        }
+        let mut polls = vec![PollFd::from_borrowed_fd(listener, PollFlags::IN)];
+        polls.extend(offer.map(|offer| PollFd::new(offer, PollFlags::IN)));
+        if poll(&mut polls, None).is_err() {
+            continue;
+        }
+        let events = polls[0].revents();
+        if events.intersects(PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL) {
+            return;
+        }
+        supervisor = offer.and_then(|offer| lending::lend(offer, listener));
+        if supervisor.is_none()
+            && events.contains(PollFlags::IN)
+            && let Ok(call) = sys::receive(listener)
+        {
+            sys::let_go(listener, call.id);
+        }
+    }
+}

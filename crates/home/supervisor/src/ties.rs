@@ -1,0 +1,41 @@
+//! Recognizes processes that have to stay at home although the planner would send them away.
+
+use std::os::unix::fs::DirEntryExt;
+
+use afield_home_sys::proc;
+use afield_link::rendezvous::{self, Mapped};
+
+use crate::servers;
+
+/// Whether the arguments or the environment of a process bind it to home.
+pub fn must_stay(pid: u32) -> bool {
+    // Below fakeroot every `stat` uses a System V message queue.
+    proc::variable(pid, "FAKEROOTKEY").is_some() || servers::is_java_tool(pid)
+}
+
+/// Whether a process has mapped an object that a process at home could still open by name.
+pub fn maps_named_object(pid: u32) -> bool {
+    let maps = proc::bytes(&format!("{pid}/maps")).unwrap_or_default();
+    let program = proc::read(&format!("{pid}/comm")).unwrap_or_default();
+    let is_named = |line: &str| {
+        let mut fields = line.splitn(6, ' ');
+        let access = fields.nth(1)?.strip_suffix('s')?;
+        let (inode, path) = (fields.nth(2)?.parse::<u64>().ok()?, fields.next()?.trim_start());
+        Some(
+            match rendezvous::classify(path.as_bytes(), access.contains('w'), program.trim_end())? {
+                Mapped::File => !path.ends_with(" (deleted)"),
+                // `sem_open` maps a temporary name, which is shown as deleted while the final name exists.
+                Mapped::IpcObject => {
+                    !path.ends_with(" (deleted)")
+                        || std::fs::read_dir("/dev/shm")
+                            .ok()?
+                            .flatten()
+                            .any(|entry| entry.ino() == inode)
+                }
+            },
+        )
+    };
+    String::from_utf8_lossy(&maps)
+        .lines()
+        .any(|line| is_named(line) == Some(true))
+}

@@ -1,0 +1,155 @@
+//! Sets up the agent as a daemon and starts its child processes.
+//!
+//! The descriptors through which the agent does I/O for guests live in a table that its main thread does not
+//! share ([`out_of_sight`]), so that tools that list or kill a file's users do not find the agent.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::thread::{CpuSet, sched_setaffinity};
+
+use crate::process::{close_all_but, default_signals, end_with_parent, new_session};
+use crate::signals::{self, Disposition, set_disposition};
+
+/// Sets the agent's command name and drops the CPU affinity and resource limits inherited from the job that
+/// started it.
+pub fn free_of_its_starter() {
+    let _ = std::fs::write("/proc/self/comm", "afield-agent");
+    let mut all = CpuSet::new();
+    for cpu in 0..CpuSet::MAX_CPU {
+        all.set(cpu);
+    }
+    let _ = sched_setaffinity(None, &all);
+    free_of_limits();
+    // If a file size limit remains, exceeding it should fail one operation, not kill all jobs.
+    let _ = set_disposition(libc::SIGXFSZ, Disposition::Ignore, 0);
+}
+
+/// Lifts inherited resource limits, which would otherwise affect all later jobs. Only a privileged process
+/// can raise hard limits.
+fn free_of_limits() {
+    let files_max = std::fs::read_to_string("/proc/sys/fs/nr_open")
+        .ok()
+        .and_then(|text| text.trim().parse().ok())
+        .unwrap_or(1 << 20);
+    for resource in [
+        Resource::Cpu,
+        Resource::Fsize,
+        Resource::Data,
+        Resource::As,
+        Resource::Memlock,
+        Resource::Nproc,
+        Resource::Nofile,
+    ] {
+        let most = (resource == Resource::Nofile).then_some(files_max);
+        let free = Rlimit {
+            current: most,
+            maximum: most,
+        };
+        if setrlimit(resource, free).is_err() {
+            let maximum = getrlimit(resource).maximum;
+            let raised = Rlimit {
+                current: maximum,
+                maximum,
+            };
+            let _ = setrlimit(resource, raised);
+        }
+    }
+}
+
+/// Runs `work` on a new thread with a separate descriptor table, so that its files do not appear in
+/// `/proc/PID/fd`, which shows the main thread's table. The agent's open files belong to its guests, and
+/// `fuser -k` should kill those guests rather than the agent. The process should be single-threaded.
+///
+/// `work` must use `/proc/thread-self/fd` instead of `/proc/self/fd`.
+pub fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let worker = std::thread::Builder::new()
+            .name("agent".to_owned())
+            .spawn_scoped(scope, work)?;
+        // Leave all signals to the worker.
+        let mask = signals::set_blocked(signals::ALL);
+        // SAFETY: the call takes only an integer. Afterwards this thread has a private descriptor table and
+        // only waits.
+        if unsafe { libc::unshare(libc::CLONE_FILES) } == 0 {
+            // Keep the standard descriptors for the final error message.
+            close_all_but(&[0, 1, 2]);
+        }
+        let outcome = worker.join();
+        signals::set_blocked(mask);
+        outcome.map_err(|_| io::Error::other("it has failed"))
+    })
+}
+
+/// Returns the soft limit on open files.
+pub fn files_max() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Configures `command` to start in a new session with default signal handling, and to be killed when the
+/// spawning thread exits.
+pub fn end_with_starter(command: &mut Command) {
+    let parent = std::process::id();
+    let prepare = move || {
+        default_signals();
+        end_with_parent(libc::SIGKILL);
+        // SAFETY: these calls take no pointers.
+        unsafe {
+            libc::setsid();
+            if libc::getppid() as u32 != parent {
+                libc::_exit(125);
+            }
+        }
+        Ok(())
+    };
+    // SAFETY: the closure makes only system calls between fork and exec.
+    unsafe { command.pre_exec(prepare) };
+}
+
+/// Configures `command` to start in a new session with default signal handling, and to outlive the spawning
+/// process.
+pub fn outlive_starter(command: &mut Command) {
+    let prepare = || {
+        default_signals();
+        new_session();
+        Ok(())
+    };
+    // SAFETY: the closure makes only system calls between fork and exec.
+    unsafe { command.pre_exec(prepare) };
+}
+
+/// Spawns afield as an embedded node that inherits `link` and is killed when the calling thread exits.
+pub fn start_node(arguments: &[OsString], link: OwnedFd) -> io::Result<Child> {
+    let number = link.as_raw_fd();
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("afield")
+        .args(arguments)
+        .arg(number.to_string())
+        .env_remove("AFIELD_READY_FD")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::inherit());
+    let parent = std::process::id();
+    let prepare = move || {
+        default_signals();
+        end_with_parent(libc::SIGKILL);
+        // SAFETY: these calls take only integers. `F_SETFD` keeps the link open across the exec.
+        unsafe {
+            if libc::getppid() as u32 != parent {
+                libc::_exit(125);
+            }
+            if libc::fcntl(number, libc::F_SETFD, 0) < 0 {
+                return Err(io::Error::last_os_error());
+            }
+        }
+        Ok(())
+    };
+    // SAFETY: the closure makes only system calls between fork and exec.
+    unsafe { command.pre_exec(prepare) };
+    command.spawn()
+}

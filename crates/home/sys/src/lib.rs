@@ -1,0 +1,13 @@
+//! Wrappers for the system calls of deputies and the agent that have no safe interface in our dependencies.
+
+pub mod call;
+pub mod daemon;
+pub mod interrupt;
+pub mod message;
+pub mod object;
+pub mod proc;
+pub mod process;
+pub mod ptrace_scope;
+pub mod signals;
+pub mod stream;
+pub mod thread;

@@ -1,0 +1,702 @@
+//! Process management: fork, exit, stop, process titles and resource limits.
+
+use std::ffi::{CStr, CString};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
+use std::{io, ptr};
+
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use crate::object::last_errno;
+use crate::signals::{self, Disposition, INFO_BYTES, only};
+
+/// The process in which a fork returned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forked {
+    /// In the parent, with the child's pid.
+    Parent(u32),
+    /// In the child, which has only the calling thread.
+    Child,
+}
+
+/// Forks through libc, so that the child may use all of libc.
+pub fn fork() -> Result<Forked, i32> {
+    // SAFETY: libc reinitializes its state in the child, and the caller rebuilds its own.
+    match unsafe { libc::fork() } {
+        -1 => Err(last_errno()),
+        0 => Ok(Forked::Child),
+        pid => Ok(Forked::Parent(pid as u32)),
+    }
+}
+
+/// Forks with a custom exit signal or as the caller's sibling. This bypasses libc, so the caller must ensure
+/// that no other thread is inside libc.
+pub fn fork_raw(exit_signal: u32, sibling: bool) -> Result<Forked, i32> {
+    let mut flags = u64::from(exit_signal & 0xff);
+    if sibling {
+        flags |= libc::CLONE_PARENT as u64;
+    }
+    // SAFETY: neither stack nor memory is shared, so this is `fork` with different flags.
+    match unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) } {
+        -1 => Err(last_errno()),
+        0 => Ok(Forked::Child),
+        pid => Ok(Forked::Parent(pid as u32)),
+    }
+}
+
+/// Executes the file `program` in a child that is stopped before its first instruction, and returns the
+/// child's pid. The child is killed when the calling thread exits.
+pub fn execute_stopped(program: RawFd) -> Option<u32> {
+    const STACK_BYTES: usize = 16 << 10;
+    extern "C" fn child(path: *mut libc::c_void) -> libc::c_int {
+        let path = path.cast::<libc::c_char>();
+        let arguments = [c"afield: a guest executes this".as_ptr(), ptr::null()];
+        // SAFETY: only system calls are made. The strings stay valid because the parent is suspended until
+        // the exec.
+        unsafe {
+            libc::ptrace(libc::PTRACE_TRACEME, 0, 0usize, 0usize);
+            libc::execve(path, arguments.as_ptr(), arguments[1..].as_ptr());
+            libc::_exit(127)
+        }
+    }
+    let path = CString::new(format!("/proc/self/fd/{program}")).ok()?;
+    let mut stack = vec![0u128; STACK_BYTES / size_of::<u128>()];
+    let flags = libc::CLONE_VM | libc::CLONE_VFORK;
+    // SAFETY: the child has its own stack, and `CLONE_VFORK` suspends this thread while the child shares its
+    // memory.
+    let pid = unsafe {
+        let top = stack.as_mut_ptr().add(stack.len());
+        libc::clone(child, top.cast(), flags, path.as_ptr().cast_mut().cast())
+    };
+    let pid = u32::try_from(pid).ok().filter(|pid| *pid > 0)?;
+    if !reap(pid).is_some_and(|status| libc::WIFSTOPPED(status)) {
+        return None;
+    }
+    // SAFETY: the call takes only integer arguments.
+    let kept = unsafe {
+        libc::ptrace(
+            libc::PTRACE_SETOPTIONS,
+            pid as libc::pid_t,
+            0usize,
+            libc::PTRACE_O_EXITKILL as usize,
+        )
+    };
+    if kept != 0 {
+        end(pid);
+        return None;
+    }
+    Some(pid)
+}
+
+/// Kills and reaps a child, skipping any ptrace stops.
+pub fn end(pid: u32) {
+    // SAFETY: the call takes only integer arguments.
+    unsafe { libc::kill(pid as libc::pid_t, libc::SIGKILL) };
+    while reap(pid).is_some_and(|status| libc::WIFSTOPPED(status)) {}
+}
+
+/// Thread id of the caller.
+pub fn thread_id() -> i32 {
+    // SAFETY: the call takes no arguments.
+    unsafe { libc::gettid() }
+}
+
+/// Exit status for a failure of afield itself, following `env(1)`.
+pub const EXIT_OWN_FAILURE: u8 = 125;
+
+/// Exits immediately with `_exit`, without running exit handlers.
+pub fn exit(code: i32) -> ! {
+    // SAFETY: `_exit` takes an integer and does not return.
+    unsafe { libc::_exit(code) }
+}
+
+/// Terminates the process so as to reproduce a wait status: the exit code, or the signal with or without a
+/// core dump.
+pub fn die(status: i32) -> ! {
+    if libc::WIFEXITED(status) {
+        exit(libc::WEXITSTATUS(status));
+    }
+    let signal = libc::WTERMSIG(status);
+    if !libc::WCOREDUMP(status) {
+        let none = libc::rlimit {
+            rlim_cur: 0,
+            rlim_max: 0,
+        };
+        // SAFETY: `none` is a valid `rlimit`. `PR_SET_DUMPABLE` is also needed, because the limit does not
+        // stop dumps to a pipe.
+        unsafe {
+            libc::setrlimit(libc::RLIMIT_CORE, &raw const none);
+            libc::prctl(libc::PR_SET_DUMPABLE, 0);
+        }
+    }
+    if libc::WCOREDUMP(status) {
+        raise_core_limit();
+    }
+    if (1..=64).contains(&signal) {
+        let _ = signals::set_disposition(signal, Disposition::Default, 0);
+        send_self(signal);
+        signals::unblock(only(signal));
+        // Not reached for fatal signals. `SIGKILL` takes effect no later than the return from the call.
+    }
+    exit(128 + (signal & 0x7f))
+}
+
+/// Enables a minimal core dump if the hard limit allows it. The node enforces the guest's own limit. One page
+/// suffices to set the core flag, and the deputy's dump is discarded.
+fn raise_core_limit() {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: `limit` is a valid `rlimit` for both calls.
+    unsafe {
+        if libc::getrlimit(libc::RLIMIT_CORE, &raw mut limit) == 0 {
+            limit.rlim_cur = limit.rlim_max.min(4096);
+            libc::setrlimit(libc::RLIMIT_CORE, &raw const limit);
+        }
+    }
+}
+
+/// Sends the calling thread a signal.
+pub fn send_self(signal: i32) {
+    // SAFETY: the call takes only integer arguments.
+    unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), libc::gettid(), signal) };
+}
+
+/// Stops the process with the default action of `signal`, and returns when it is continued. In an orphaned
+/// process group the kernel honours only `SIGSTOP`.
+pub fn stop(signal: i32, ignored: bool) {
+    let set = only(signal);
+    let _ = signals::set_disposition(signal, Disposition::Default, 0);
+    send_self(signal);
+    let old = signals::unblock(set);
+    // The process is stopped here.
+    signals::set_blocked(old);
+    if ignored {
+        let _ = signals::set_disposition(signal, Disposition::Ignore, 0);
+    }
+}
+
+/// Moves a child that has not called `execve` into a process group of its session, or into a new group if
+/// `group` equals `pid`.
+pub fn join_group(pid: u32, group: u32) {
+    // SAFETY: the call takes only integer arguments.
+    unsafe { libc::setpgid(pid as i32, group as i32) };
+}
+
+/// Gives a child the process group, limits and scheduling that it would have if it were forked now.
+pub fn liken_child(pid: u32) {
+    /// Buffer size for `struct sched_attr`, larger than any current kernel needs.
+    const SCHEDULING_BYTES: usize = 128;
+    /// Number of `RLIMIT_*` resources in current kernels.
+    const LIMITS: u32 = 16;
+    /// `IOPRIO_WHO_PROCESS`.
+    const PROCESS: i32 = 1;
+    // SAFETY: the call takes no arguments.
+    join_group(pid, unsafe { libc::getpgrp() } as u32);
+    for resource in 0..LIMITS {
+        if let (Ok(own), Ok(childs)) = (read_limit(0, resource), read_limit(pid, resource))
+            && own != childs
+        {
+            let limit = libc::rlimit {
+                rlim_cur: own.0,
+                rlim_max: own.1,
+            };
+            // SAFETY: `limit` is a valid `rlimit`, and the call only reads it.
+            unsafe { libc::prlimit(pid as i32, resource, &raw const limit, ptr::null_mut()) };
+        }
+    }
+    // SAFETY: the arguments are integers and buffers of the stated size.
+    unsafe {
+        let scheduling = |pid: u32| {
+            let mut attributes = [0u8; SCHEDULING_BYTES];
+            let place = attributes.as_mut_ptr();
+            libc::syscall(libc::SYS_sched_getattr, pid, place, SCHEDULING_BYTES, 0);
+            attributes
+        };
+        let own = scheduling(0);
+        if own != scheduling(pid) {
+            libc::syscall(libc::SYS_sched_setattr, pid, own.as_ptr(), 0);
+        }
+        let of_disk = |pid: u32| libc::syscall(libc::SYS_ioprio_get, PROCESS, pid);
+        let own = of_disk(0);
+        if own != of_disk(pid) {
+            libc::syscall(libc::SYS_ioprio_set, PROCESS, pid, own);
+        }
+    }
+    let affinity = |pid| rustix::thread::sched_getaffinity(pid).ok();
+    let child = Pid::from_raw(pid as i32);
+    if let Some(own) = affinity(None)
+        && affinity(child).is_some_and(|childs| childs != own)
+    {
+        let _ = rustix::thread::sched_setaffinity(child, &own);
+    }
+}
+
+/// The calling thread's effective, permitted and inheritable capabilities.
+pub fn capabilities() -> [u64; 3] {
+    let sets = rustix::thread::capabilities(None);
+    sets.map_or([0; 3], |sets| {
+        [sets.effective, sets.permitted, sets.inheritable].map(|set| set.bits())
+    })
+}
+
+/// Kills and reaps a child, regardless of its exit signal.
+pub fn kill_and_reap(pid: u32) {
+    // SAFETY: the calls take only integers and a null status pointer.
+    unsafe {
+        libc::kill(pid as i32, libc::SIGKILL);
+        while libc::waitpid(pid as i32, ptr::null_mut(), libc::__WALL) < 0 && last_errno() == libc::EINTR {}
+    }
+}
+
+/// Waits up to `limit` on the pidfd `process`, and returns whether the process has exited.
+pub fn ends_within(process: impl AsFd, limit: Duration) -> bool {
+    let mut polls = [PollFd::new(&process, PollFlags::IN)];
+    let limit = Timespec {
+        tv_sec: limit.as_secs() as i64,
+        tv_nsec: limit.subsec_nanos().into(),
+    };
+    rustix::event::poll(&mut polls, Some(&limit)).is_ok_and(|count| count > 0)
+}
+
+/// Waits up to `limit` for process `pid` to exit.
+pub fn await_end(pid: u32, limit: Duration) {
+    let process = Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    if let Some(process) = process {
+        ends_within(process, limit);
+    }
+}
+
+/// Returns whether this process has no children and is not a subreaper.
+pub fn is_childless() -> bool {
+    let mut adopts = 0;
+    // SAFETY: all-zero is a valid `siginfo_t`, and both `info` and `adopts` are valid for writes.
+    unsafe {
+        let mut info: libc::siginfo_t = std::mem::zeroed();
+        let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT | libc::__WALL;
+        libc::waitid(libc::P_ALL, 0, &raw mut info, options) < 0
+            && last_errno() == libc::ECHILD
+            && libc::prctl(libc::PR_GET_CHILD_SUBREAPER, &raw mut adopts) == 0
+            && adopts == 0
+    }
+}
+
+/// Sends `signal` to process `pid`.
+pub fn kill(pid: u32, signal: i32) -> io::Result<()> {
+    // SAFETY: the call takes only integer arguments.
+    if unsafe { libc::kill(pid as i32, signal) } == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
+}
+
+/// Peeks at a waitable child's state change without blocking or consuming it.
+fn look(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> {
+    let stops = if stops {
+        libc::WSTOPPED | libc::WCONTINUED
+    } else {
+        0
+    };
+    let options = libc::WEXITED | stops | libc::WNOHANG | libc::WNOWAIT;
+    // SAFETY: all-zero is a valid `siginfo_t`, and `info` is valid for writes.
+    unsafe {
+        let mut info: libc::siginfo_t = std::mem::zeroed();
+        let outcome = libc::waitid(kind, pid, &raw mut info, options);
+        (outcome == 0 && info.si_pid() > 0).then_some(info)
+    }
+}
+
+/// Returns the pid of a child that has exited or, if `stops` is set, has stopped or continued.
+pub fn waitable_child(stops: bool) -> Option<u32> {
+    // SAFETY: `si_pid` is valid in a `siginfo_t` from `waitid`.
+    look(libc::P_ALL, 0, stops).map(|info| unsafe { info.si_pid() } as u32)
+}
+
+/// Returns a child's pending state change as a `SIGCHLD` siginfo, without consuming it.
+pub fn news_of(pid: u32, stops: bool) -> Option<[u8; INFO_BYTES]> {
+    // SAFETY: the sizes match, and every byte is initialized because the structure was zeroed first.
+    look(libc::P_PID, pid, stops).map(|info| unsafe { std::mem::transmute(info) })
+}
+
+/// The kernel's `struct prctl_mm_map`. `PR_SET_MM_MAP` requires all fields, including unchanged ones.
+#[derive(Debug, Clone, Copy, Default)]
+#[repr(C)]
+struct MemoryMap {
+    start_code: u64,
+    end_code: u64,
+    start_data: u64,
+    end_data: u64,
+    start_brk: u64,
+    brk: u64,
+    start_stack: u64,
+    arg_start: u64,
+    arg_end: u64,
+    env_start: u64,
+    env_end: u64,
+    auxv: u64,
+    auxv_size: u32,
+    exe_fd: u32,
+}
+
+/// The arguments that other processes see in `/proc/PID/cmdline`.
+#[derive(Debug)]
+pub struct Title {
+    map: MemoryMap,
+    /// Address and length of the mapping that holds the current arguments, if `show` allocated it.
+    area: Option<(usize, usize)>,
+}
+
+impl Title {
+    /// Reads this process's memory layout from `/proc`. Returns `None` if it is unavailable.
+    pub fn of_this_process() -> Option<Self> {
+        let text = crate::proc::read("self/stat").ok()?;
+        // Fields are counted from 1; the second, in parentheses, may contain anything.
+        let rest = &text[text.rfind(')')? + 2..];
+        let fields: Vec<u64> = rest
+            .split_ascii_whitespace()
+            .map(|field| field.parse().unwrap_or(0))
+            .collect();
+        let field = |number: usize| fields.get(number - 3).copied();
+        Some(Self {
+            map: MemoryMap {
+                start_code: field(26)?,
+                end_code: field(27)?,
+                start_stack: field(28)?,
+                start_data: field(45)?,
+                end_data: field(46)?,
+                start_brk: field(47)?,
+                arg_start: field(48)?,
+                arg_end: field(49)?,
+                env_start: field(50)?,
+                env_end: field(51)?,
+                ..MemoryMap::default()
+            },
+            area: None,
+        })
+    }
+
+    /// Sets the visible command line to `arguments`, each NUL-terminated. Has no effect if the kernel
+    /// refuses. No other thread may change the program break during the call.
+    pub fn show(&mut self, arguments: &[u8]) {
+        if arguments.is_empty() {
+            return;
+        }
+        // SAFETY: the mapping is new, unaliased and at least `length` bytes long. The kernel validates the
+        // addresses and uses them only to locate what `/proc` shows.
+        unsafe {
+            let length = arguments.len();
+            let area = libc::mmap(
+                ptr::null_mut(),
+                length,
+                libc::PROT_READ | libc::PROT_WRITE,
+                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
+                -1,
+                0,
+            );
+            if area == libc::MAP_FAILED {
+                return;
+            }
+            ptr::copy_nonoverlapping(arguments.as_ptr(), area.cast(), length);
+            let map = MemoryMap {
+                brk: libc::sbrk(0) as u64,
+                arg_start: area as u64,
+                arg_end: area as u64 + length as u64,
+                exe_fd: u32::MAX,
+                ..self.map
+            };
+            let outcome = libc::prctl(
+                libc::PR_SET_MM,
+                libc::PR_SET_MM_MAP,
+                &raw const map,
+                size_of::<MemoryMap>(),
+                0,
+            );
+            if outcome != 0 {
+                libc::munmap(area, length);
+                return;
+            }
+            self.map = map;
+            if let Some((start, length)) = self.area.replace((area as usize, length)) {
+                libc::munmap(start as *mut libc::c_void, length);
+            }
+        }
+    }
+}
+
+/// Returns this process's soft and hard limits for `resource`.
+pub fn limit(resource: u32) -> (u64, u64) {
+    limit_of(0, resource)
+}
+
+/// Returns a process's soft and hard limits for `resource`, or unlimited if they cannot be read.
+pub fn limit_of(pid: u32, resource: u32) -> (u64, u64) {
+    let none = (libc::RLIM_INFINITY, libc::RLIM_INFINITY);
+    read_limit(pid, resource).unwrap_or(none)
+}
+
+/// Returns a process's soft and hard limits for `resource`, or an errno.
+pub fn read_limit(pid: u32, resource: u32) -> Result<(u64, u64), i32> {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: `limit` is valid for writes, and no new limit is passed.
+    let result = unsafe { libc::prlimit(pid as i32, resource, ptr::null(), &raw mut limit) };
+    match result {
+        0 => Ok((limit.rlim_cur, limit.rlim_max)),
+        _ => Err(std::io::Error::last_os_error()
+            .raw_os_error()
+            .unwrap_or(libc::EIO)),
+    }
+}
+
+/// Sets a limit, at most to the current hard one.
+pub fn lower_limit(resource: u32, (soft, hard): (u64, u64)) {
+    let hard = hard.min(limit(resource).1);
+    let limit = libc::rlimit {
+        rlim_cur: soft.min(hard),
+        rlim_max: hard,
+    };
+    // SAFETY: `limit` is a valid `rlimit`.
+    unsafe { libc::setrlimit(resource, &raw const limit) };
+}
+
+/// Duplicates `file` to descriptor `number` without close-on-exec, closing any previous file at that number.
+pub fn place(file: &OwnedFd, number: RawFd) {
+    // SAFETY: the call takes only integers, and the process is about to exec, so the replaced descriptor is
+    // unused.
+    unsafe { libc::dup2(file.as_raw_fd(), number) };
+}
+
+/// Clears a descriptor's close-on-exec flag.
+pub fn keep(file: &OwnedFd) {
+    let _ = rustix::io::fcntl_setfd(file, rustix::io::FdFlags::empty());
+}
+
+/// Raises a soft resource limit to the hard limit.
+pub fn raise_limit(resource: u32) {
+    let (_, hard) = limit(resource);
+    let limit = libc::rlimit {
+        rlim_cur: hard,
+        rlim_max: hard,
+    };
+    // SAFETY: `limit` is a valid `rlimit`.
+    unsafe { libc::setrlimit(resource, &raw const limit) };
+}
+
+/// Returns the file mode creation mask. This changes the mask briefly, so the process must be
+/// single-threaded.
+pub fn umask() -> u32 {
+    // SAFETY: `umask` takes and returns only integers.
+    unsafe {
+        let mask = libc::umask(0o077);
+        libc::umask(mask);
+        mask
+    }
+}
+
+/// Sets the file mode creation mask.
+pub fn set_umask(mask: u32) {
+    // SAFETY: `umask` takes and returns only integers.
+    unsafe { libc::umask(mask) };
+}
+
+/// Returns the real, effective and saved user ids, followed by the three group ids.
+pub fn ids() -> [u32; 6] {
+    let mut ids = [0u32; 6];
+    let [a, b, c, d, e, f] = &mut ids;
+    // SAFETY: all six pointers are valid for writes.
+    unsafe {
+        libc::getresuid(a, b, c);
+        libc::getresgid(d, e, f);
+    }
+    ids
+}
+
+/// Returns whether `descriptor` is open in this process.
+pub fn is_open(descriptor: RawFd) -> bool {
+    // SAFETY: the call takes only integer arguments.
+    unsafe { libc::fcntl(descriptor, libc::F_GETFD) >= 0 }
+}
+
+/// Returns whether two descriptors share an open file description. Returns `false` if `kcmp` is unavailable.
+pub fn same_open_file(one: RawFd, other: RawFd) -> bool {
+    // The agent's first thread has another descriptor table.
+    let tid = thread_id();
+    afield_link::sys::compare::same_open_file((tid, one as u32), (tid, other as u32))
+}
+
+/// Tunes `malloc` for a small footprint: one arena, and large blocks are released immediately.
+pub fn frugal_memory() {
+    // SAFETY: `mallopt` takes only integer arguments.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 64 << 10);
+    }
+}
+
+/// Closes every descriptor not in `keep`, which must be sorted in ascending order.
+pub fn close_all_but(keep: &[RawFd]) {
+    let mut first = 0u32;
+    for &descriptor in keep {
+        let descriptor = descriptor as u32;
+        if descriptor > first {
+            close_range(first, descriptor - 1);
+        }
+        first = descriptor + 1;
+    }
+    close_range(first, u32::MAX);
+}
+
+fn close_range(first: u32, last: u32) {
+    // SAFETY: the caller guarantees that these descriptors are no longer used.
+    unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
+}
+
+/// Executes a program with exactly the given arguments and environment. Returns the errno on failure.
+pub fn execute(program: &CStr, arguments: &[CString], environment: &[CString]) -> i32 {
+    let list = |strings: &[CString]| -> Vec<*const libc::c_char> {
+        strings
+            .iter()
+            .map(|string| string.as_ptr())
+            .chain([ptr::null()])
+            .collect()
+    };
+    let (arguments, environment) = (list(arguments), list(environment));
+    // SAFETY: both lists are NULL-terminated and their strings NUL-terminated.
+    unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+    last_errno()
+}
+
+/// Starts a new session without a controlling terminal (`setsid`).
+pub fn new_session() {
+    // SAFETY: the call takes no arguments.
+    unsafe { libc::setsid() };
+}
+
+/// Resets all signal dispositions to their defaults and clears the signal mask.
+pub fn default_signals() {
+    for signal in 1..=64 {
+        // Fails harmlessly for `SIGKILL`, `SIGSTOP` and libc's internal signals.
+        let _ = signals::set_disposition(signal, Disposition::Default, 0);
+    }
+    signals::set_blocked(0);
+}
+
+/// Sets the signal that the caller receives when its parent thread exits. 0 disables it.
+pub fn end_with_parent(signal: i32) {
+    // SAFETY: the call takes only integer arguments.
+    unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) };
+}
+
+/// Executes a credential-changing call through libc, which applies it to all threads. Returns `None` if
+/// `number` is not such a call.
+pub fn set_identity(number: i64, arguments: &[u64; 6], groups: &[u8]) -> Option<i64> {
+    let [a, b, c] = [arguments[0] as u32, arguments[1] as u32, arguments[2] as u32];
+    // SAFETY: the arguments are integers, or a group list with its true length.
+    let outcome = unsafe {
+        match number {
+            libc::SYS_setuid => libc::setuid(a),
+            libc::SYS_setgid => libc::setgid(a),
+            libc::SYS_setreuid => libc::setreuid(a, b),
+            libc::SYS_setregid => libc::setregid(a, b),
+            libc::SYS_setresuid => libc::setresuid(a, b, c),
+            libc::SYS_setresgid => libc::setresgid(a, b, c),
+            libc::SYS_setgroups => {
+                let list: Vec<u32> = groups
+                    .chunks_exact(4)
+                    .map(|id| u32::from_le_bytes([id[0], id[1], id[2], id[3]]))
+                    .collect();
+                if list.len() != a as usize {
+                    return Some(-i64::from(libc::EINVAL));
+                }
+                libc::setgroups(list.len(), list.as_ptr())
+            }
+            _ => return None,
+        }
+    };
+    Some(if outcome == 0 { 0 } else { -i64::from(last_errno()) })
+}
+
+/// Takes ownership of a raw descriptor.
+///
+/// The descriptor must be open and have no other owner. Either the process inherited it at startup, or this
+/// is a forked child in which the parent's owning value is never dropped.
+pub fn adopt(descriptor: RawFd) -> OwnedFd {
+    debug_assert!(descriptor >= 0);
+    // SAFETY: the caller guarantees that the descriptor is open and unowned.
+    unsafe { OwnedFd::from_raw_fd(descriptor) }
+}
+
+/// Returns a copy of the process's raw environment.
+pub fn environment() -> Vec<CString> {
+    unsafe extern "C" {
+        static environ: *const *const libc::c_char;
+    }
+    let mut strings = Vec::new();
+    // SAFETY: `environ` is a NULL-terminated list of strings, and cannot change while the process is
+    // single-threaded.
+    unsafe {
+        let mut place = environ;
+        while !place.is_null() && !(*place).is_null() {
+            strings.push(CStr::from_ptr(*place).to_owned());
+            place = place.add(1);
+        }
+    }
+    strings
+}
+
+/// Makes `targets[n]` the descriptor `n` of this process, and closes all others.
+pub fn only_descriptors(targets: &[RawFd]) {
+    let mut places = targets.to_vec();
+    let mut keep = targets.to_vec();
+    keep.sort_unstable();
+    keep.dedup();
+    close_all_but(&keep);
+    // Move one descriptor at a time, since the limit may not allow more copies.
+    for index in 0..places.len() {
+        let number = index as RawFd;
+        // SAFETY: the process is single-threaded and about to exec, so the replaced descriptors are unused.
+        unsafe {
+            if places[index] == number {
+                libc::fcntl(number, libc::F_SETFD, 0);
+                continue;
+            }
+            if places[index + 1..].contains(&number) {
+                let moved = libc::fcntl(number, libc::F_DUPFD, targets.len() as i32);
+                for place in &mut places[index + 1..] {
+                    if *place == number {
+                        *place = moved;
+                    }
+                }
+            }
+            libc::dup2(places[index], number);
+        }
+    }
+    close_range(targets.len() as u32, u32::MAX);
+}
+
+/// Waits for a child regardless of its exit signal, and returns its wait status.
+pub fn reap(pid: u32) -> Option<i32> {
+    let mut status = 0;
+    loop {
+        // SAFETY: `status` is valid for writes.
+        let outcome = unsafe { libc::waitpid(pid as i32, &raw mut status, libc::__WALL) };
+        if outcome >= 0 {
+            return Some(status);
+        }
+        if last_errno() != libc::EINTR {
+            return None;
+        }
+    }
+}
+
+/// Borrows a raw descriptor, which must stay open while the result is in use.
+pub fn borrow<'a>(descriptor: RawFd) -> BorrowedFd<'a> {
+    // SAFETY: callers pass descriptors, such as inherited ones, that stay open during the borrow.
+    unsafe { BorrowedFd::borrow_raw(descriptor) }
+}

@@ -1,0 +1,65 @@
+//! Reads Yama's `kernel.yama.ptrace_scope`, which restricts the processes a user may trace. Ubuntu sets it to
+//! 1.
+
+use afield_export::files::rights::Rights;
+
+/// Environment variable that overrides the sysctl, so that tests can simulate other systems.
+const VARIABLE: &str = "AFIELD_PTRACE_SCOPE";
+
+/// The capability bit of `CAP_SYS_PTRACE`.
+const TRACES: u64 = 1 << 19;
+
+/// The set of the user's processes that this process may trace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Any process of the same user.
+    All,
+    /// Only descendants, and processes that have declared this process or an ancestor of it as their tracer
+    /// ([`allow_tracer`](crate::signals::allow_tracer)).
+    Descendants,
+    /// Tracing is not permitted.
+    Nobody,
+}
+
+impl Scope {
+    /// Returns the scope that applies to the calling process.
+    pub fn here() -> Self {
+        if let Ok(setting) = std::env::var(VARIABLE) {
+            return Self::of(&setting, false);
+        }
+        let setting = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
+        Self::of(&setting, is_privileged())
+    }
+
+    fn of(setting: &str, is_privileged: bool) -> Self {
+        match setting.trim() {
+            "" | "0" => Self::All,
+            "1" | "2" if is_privileged => Self::All,
+            "1" => Self::Descendants,
+            _ => Self::Nobody,
+        }
+    }
+}
+
+fn is_privileged() -> bool {
+    Rights::of(std::process::id()).is_some_and(|rights| rights.sets()[0] & TRACES != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_understood() {
+        for (setting, ordinary, privileged) in [
+            ("", Scope::All, Scope::All),
+            ("0\n", Scope::All, Scope::All),
+            ("1\n", Scope::Descendants, Scope::All),
+            ("2\n", Scope::Nobody, Scope::All),
+            ("3\n", Scope::Nobody, Scope::Nobody),
+        ] {
+            assert_eq!(Scope::of(setting, false), ordinary, "{setting:?}");
+            assert_eq!(Scope::of(setting, true), privileged, "{setting:?}");
+        }
+    }
+}

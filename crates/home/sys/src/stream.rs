@@ -1,0 +1,278 @@
+//! Non-blocking inspection, reading and writing of TCP and Unix connections on behalf of a guest.
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use afield_link::wire::reply_flags;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::stream;
+
+/// Constants from `include/uapi/asm-generic/socket.h` and `linux/sock_diag.h`.
+const SO_MEMINFO: i32 = 55;
+const MEMINFO_COUNT: usize = 9;
+const MEMINFO_RMEM_ALLOC: usize = 0;
+const MEMINFO_RCVBUF: usize = 1;
+const MEMINFO_SNDBUF: usize = 3;
+const MEMINFO_WMEM_QUEUED: usize = 5;
+
+fn outcome(count: isize) -> Result<usize, i32> {
+    usize::try_from(count).map_err(|_| io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
+}
+
+fn option<T: Copy>(socket: BorrowedFd<'_>, level: i32, name: i32, value: &mut T) -> Result<usize, i32> {
+    let mut length = size_of::<T>() as libc::socklen_t;
+    // SAFETY: `value` is plain data of `length` bytes, and the kernel writes no more than that.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            name,
+            std::ptr::from_mut(value).cast(),
+            &raw mut length,
+        )
+    };
+    outcome(result as isize).map(|_| length as usize)
+}
+
+/// Returns the bytes of send buffer memory that can be filled before the socket stops polling as writable.
+pub fn room(socket: BorrowedFd<'_>) -> u64 {
+    let mut info = [0u32; MEMINFO_COUNT];
+    match option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info) {
+        // `sk_stream_is_writeable` requires a third of the buffer to be free.
+        Ok(_) => (u64::from(info[MEMINFO_SNDBUF]) * 2 / 3).saturating_sub(info[MEMINFO_WMEM_QUEUED].into()),
+        Err(_) => 0,
+    }
+}
+
+/// Returns the number of received but unread bytes.
+///
+/// # Errors
+/// Returns the errno of `FIONREAD`.
+pub fn waiting(socket: BorrowedFd<'_>) -> Result<usize, i32> {
+    let count = rustix::io::ioctl_fionread(socket).map_err(rustix::io::Errno::raw_os_error)?;
+    usize::try_from(count).map_err(|_| libc::EIO)
+}
+
+/// Grows the receive buffer to hold up to `most` bytes if it is more than half full, because a distant guest
+/// leaves data queued for longer. The kernel's autotuning does not cover this: it measures the round trip to
+/// the nearby peer, not to the guest.
+pub fn grow(socket: BorrowedFd<'_>, most: usize) {
+    let mut info = [0u32; MEMINFO_COUNT];
+    if option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info).is_err() {
+        return;
+    }
+    let (taken, room) = (info[MEMINFO_RMEM_ALLOC], info[MEMINFO_RCVBUF]);
+    if taken <= room / 2 || room as usize >= 2 * most {
+        return;
+    }
+    // Raising `SO_RCVLOWAT` grows the buffer to twice that value, unless its size is locked. No reader sees
+    // the brief change: guests go through the agent, and sockets shared with other processes are not read
+    // ahead.
+    for wanted in [(room as usize).min(most) as i32, 1] {
+        // SAFETY: the call only reads `wanted`, whose size is given.
+        let result = unsafe {
+            libc::setsockopt(
+                socket.as_raw_fd(),
+                libc::SOL_SOCKET,
+                libc::SO_RCVLOWAT,
+                std::ptr::from_ref(&wanted).cast(),
+                size_of::<i32>() as libc::socklen_t,
+            )
+        };
+        if result < 0 {
+            return;
+        }
+    }
+}
+
+/// Returns whether the socket is a plain byte stream, without an upper-layer protocol, low-water marks or a
+/// peek offset.
+pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
+    let number = |level, name, default| {
+        let mut value = 0i32;
+        option(socket, level, name, &mut value).map_or(default, |_| value)
+    };
+    let mut protocol = [0u8; 16];
+    let upper = option(socket, libc::SOL_TCP, libc::TCP_ULP, &mut protocol).unwrap_or(0);
+    number(libc::SOL_SOCKET, libc::SO_RCVLOWAT, 1) <= 1
+        // Our peeks would advance the guest's peek offset.
+        && number(libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1) < 0
+        // The unset value is 0 or all ones.
+        && matches!(number(libc::SOL_TCP, libc::TCP_NOTSENT_LOWAT, 0), 0 | -1)
+        && (upper == 0 || protocol[0] == 0)
+}
+
+/// A snapshot of a connection for detecting changes: bytes received, TCP state and readiness.
+pub type Course = (u64, u8, u16);
+
+/// Returns a snapshot of the connection's progress, combined with the readiness bits `ready`.
+pub fn course(socket: BorrowedFd<'_>, ready: u16) -> Course {
+    // For a Unix socket the kernel reports only the unread bytes.
+    let (received, state) = progress(socket).unwrap_or_else(|_| (waiting(socket).unwrap_or(0) as u64, 0));
+    (received, state, ready)
+}
+
+/// Returns the total bytes received on a TCP connection, and its state.
+fn progress(socket: BorrowedFd<'_>) -> Result<(u64, u8), i32> {
+    /// Offsets of `tcpi_state` and `tcpi_bytes_received` in `struct tcp_info`.
+    const STATE: usize = 0;
+    const RECEIVED: usize = 128;
+    let mut info = [0u8; RECEIVED + 8];
+    // Older kernels return a shorter structure.
+    option(socket, libc::SOL_TCP, libc::TCP_INFO, &mut info)?;
+    let received = info[RECEIVED..].first_chunk().copied().unwrap_or_default();
+    Ok((u64::from_ne_bytes(received), info[STATE]))
+}
+
+/// Returns the total bytes received on a TCP connection. A FIN counts as one byte.
+///
+/// # Errors
+/// Returns the errno of `getsockopt`.
+pub fn received(socket: BorrowedFd<'_>) -> Result<u64, i32> {
+    progress(socket).map(|(received, _)| received)
+}
+
+/// Returns the total bytes read from a TCP connection so far, assuming no concurrent reader.
+///
+/// # Errors
+/// Returns the errno, or `EAGAIN` if data arrives too fast for a consistent sample.
+pub fn taken(socket: BorrowedFd<'_>) -> Result<u64, i32> {
+    const LOOKS: usize = 64;
+    let mut before = received(socket)?;
+    for _ in 0..LOOKS {
+        let there = waiting(socket)?;
+        let after = received(socket)?;
+        if before == after {
+            return before.checked_sub(there as u64).ok_or(libc::EIO);
+        }
+        before = after;
+    }
+    Err(libc::EAGAIN)
+}
+
+/// Returns whether a TCP connection is established and not shut down by either end.
+pub fn is_whole(socket: BorrowedFd<'_>) -> bool {
+    const TCP_ESTABLISHED: u8 = 1;
+    let mut state = 0u8;
+    option(socket, libc::SOL_TCP, libc::TCP_INFO, &mut state).is_ok() && state == TCP_ESTABLISHED
+}
+
+/// Copies received data without consuming it. Returns 0 at end of stream.
+///
+/// # Errors
+/// Returns the errno, which is `EAGAIN` if no data is available.
+pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
+    let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
+    // SAFETY: the kernel writes at most `room.len()` bytes to `room`.
+    outcome(unsafe { libc::recv(socket.as_raw_fd(), room.as_mut_ptr().cast(), room.len(), flags) })
+}
+
+/// Discards up to `count` received bytes from a TCP socket without copying them.
+///
+/// # Errors
+/// Returns the errno of `recv`.
+pub fn consume(socket: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
+    let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT;
+    let nowhere = std::ptr::dangling_mut();
+    // SAFETY: with `MSG_TRUNC`, TCP does not write to the buffer (see tcp(7)), and `is_plain` has ruled out
+    // an upper-layer protocol.
+    outcome(unsafe { libc::recv(socket.as_raw_fd(), nowhere, count, flags) })
+}
+
+/// Copies received data from a Unix socket without consuming it.
+///
+/// # Errors
+/// Returns the errno: `EAGAIN` if no data is available, or `EPROTO` if descriptors or credentials are
+/// attached.
+pub fn peek_bytes(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
+    let mut part = libc::iovec {
+        iov_base: room.as_mut_ptr().cast(),
+        iov_len: room.len(),
+    };
+    // SAFETY: every field is an integer or a pointer, so all-zero is valid.
+    let mut head: libc::msghdr = unsafe { std::mem::zeroed() };
+    head.msg_iov = &raw mut part;
+    head.msg_iovlen = 1;
+    // SAFETY: the kernel writes at most `room.len()` bytes to `room`, and no other buffer is given.
+    let count = unsafe {
+        libc::recvmsg(
+            socket.as_raw_fd(),
+            &raw mut head,
+            libc::MSG_PEEK | libc::MSG_DONTWAIT,
+        )
+    };
+    match outcome(count)? {
+        _ if head.msg_flags & libc::MSG_CTRUNC != 0 => Err(libc::EPROTO),
+        count => Ok(count),
+    }
+}
+
+/// Reads and discards up to `count` bytes from a Unix socket.
+///
+/// # Errors
+/// Returns the errno of `recv`.
+pub fn take_bytes(socket: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
+    const PIECE_BYTES: usize = 64 << 10;
+    let mut piece = vec![0; count.min(PIECE_BYTES)];
+    let mut taken = 0;
+    while taken < count {
+        let wanted = piece.len().min(count - taken);
+        // SAFETY: the kernel writes at most `wanted` bytes, which fit in `piece`.
+        let some = unsafe {
+            libc::recv(
+                socket.as_raw_fd(),
+                piece.as_mut_ptr().cast(),
+                wanted,
+                libc::MSG_DONTWAIT,
+            )
+        };
+        match outcome(some)? {
+            0 => break,
+            some => taken += some,
+        }
+    }
+    Ok(taken)
+}
+
+/// Sends data without blocking or raising `SIGPIPE`.
+///
+/// # Errors
+/// Returns the errno of `send`.
+pub fn append(socket: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
+    let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
+    // SAFETY: the call only reads `data`, within its length.
+    outcome(unsafe { libc::send(socket.as_raw_fd(), data.as_ptr().cast(), data.len(), flags) })
+}
+
+/// Returns whether a Unix socket has sent data that its peer has not read.
+pub fn has_unread(socket: BorrowedFd<'_>) -> bool {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the command writes one integer to `bytes`, and the descriptor is open.
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    // When the peer reads a packet, the kernel wakes us before releasing the last byte charged for it. An
+    // unread packet is charged hundreds of bytes.
+    result != 0 || bytes > 1
+}
+
+/// Polls `file` for `events` without blocking.
+pub fn ready_for(file: BorrowedFd<'_>, events: PollFlags) -> PollFlags {
+    let mut polls = [PollFd::from_borrowed_fd(file, events)];
+    let now = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    match poll(&mut polls, Some(&now)) {
+        Ok(_) => polls[0].revents(),
+        Err(_) => PollFlags::empty(),
+    }
+}
+
+/// Returns a snapshot of a connection's progress and readiness.
+pub fn course_of(file: BorrowedFd<'_>) -> Course {
+    stream::course(file, ready_for(file, watched_events()).bits())
+}
+
+pub fn watched_events() -> PollFlags {
+    PollFlags::from_bits_truncate(reply_flags::WATCHED as u16)
+}

@@ -1,0 +1,690 @@
+//! The node daemon: accepts homes over TCP and forks one session process for each.
+//!
+//! A connection starts with a short cleartext preamble that selects a new or existing session, and is then
+//! handed to that session's process. The process is forked before authentication, so that a slow peer delays
+//! only itself. It performs the handshake, checks that the home's key is admitted, and reports the key to the
+//! daemon. From then on the daemon checks `authorized_homes` every second and ends the sessions of revoked
+//! keys.
+//!
+//! `SIGUSR1` or a first `SIGINT` *drains* the node: it accepts no new programs, homes move their guests away,
+//! and it exits when the unmovable guests have finished. A first `SIGTERM`, as sent to a machine about to be
+//! reclaimed, waits only until homes have moved what they can. A second `SIGTERM` or `SIGINT` ends all
+//! sessions immediately. Homes are notified.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use afield_guests::sys::process::{self, exit_now};
+use afield_guests::sys::sockets::{Received, receive_with, send_with};
+use afield_guests::sys::{clone, namespaces, signals};
+use afield_link::PROTOCOL;
+use afield_link::carrier::Carrier;
+use afield_link::preamble::{Answer, PREAMBLE_BYTES, Preamble, PreambleError, SessionId};
+use afield_link::secure::{self, Fingerprint, Identity, SecureStream};
+use afield_link::stream::{self, Socket};
+use afield_link::upgrade::{self, Side};
+use afield_store::Policy;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::FlockOperation;
+use tracing::{debug, info, warn};
+
+use crate::admission::{AuthorizedHomes, Ledger, Limits, SESSIONS_MAX};
+use crate::hub;
+use crate::session::{self, SessionError, Terms};
+use crate::sys::wall;
+
+/// Timeout for a home to authenticate.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Timeout for a new connection to send its preamble.
+const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of unauthenticated connections, in total and per address.
+const STRANGERS_MAX: usize = 64;
+const STRANGERS_PER_ADDRESS_MAX: usize = 16;
+
+/// How often the daemon checks that connected homes are still admitted.
+const LOOK_PERIOD: Duration = Duration::from_secs(1);
+
+/// How often a draining daemon checks for remaining guests.
+const DRAIN_PERIOD_NS: i64 = 100_000_000;
+
+/// Time that homes get to evacuate their guests after `SIGTERM`. Batch systems send `SIGKILL` after 30
+/// seconds.
+const VACATE_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// Time that an ending session gets to notify its home before it is killed.
+const FAREWELL_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Time that a refused home gets to read the reason.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Configuration of a node daemon.
+#[derive(Debug)]
+pub struct Options {
+    /// The node name that homes display.
+    pub name: String,
+    /// The node's key pair.
+    pub identity: Identity,
+    /// Path of the file that lists the admitted homes.
+    pub authorized_homes: PathBuf,
+    /// Maximum time that a session waits for its home to reconnect.
+    pub grace: Duration,
+    /// Conditions for exiting when idle. `None` means never.
+    pub idle: Option<Idle>,
+    /// Policy for caching homes' file contents on disk.
+    pub keeping: Policy,
+    /// Directory of the hub through which homes share locks, mailboxes and names. `None` disables sharing.
+    pub shared: Option<PathBuf>,
+}
+
+/// Conditions under which an idle daemon exits.
+#[derive(Debug)]
+pub struct Idle {
+    /// Time without any connection or session before the daemon exits.
+    pub time_max: Duration,
+    /// A file that a client locks while it connects. The daemon does not exit while it is locked.
+    pub lock: PathBuf,
+}
+
+/// Serves connections on `listener` until the daemon is stopped or idle for too long. Calls `ready` with the
+/// listening address.
+///
+/// The process must be single-threaded. Sessions end when it exits.
+pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(SocketAddr)) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let mut daemon = Daemon {
+        options,
+        signals: signals::block_and_watch(&[libc::SIGCHLD, libc::SIGINT, libc::SIGTERM, libc::SIGUSR1])?,
+        ledger: Ledger::new()?,
+        sessions: Vec::new(),
+        arriving: Vec::new(),
+        admitted: None,
+        looked: Instant::now(),
+        missed: false,
+        needed: Instant::now(),
+        interrupted: false,
+        until: None,
+        stopping: false,
+    };
+    ready(listener.local_addr()?);
+    loop {
+        daemon.wait(&listener)?;
+        if daemon.heed_signals() {
+            return Ok(());
+        }
+        daemon.bury();
+        daemon.hear();
+        daemon.look();
+        daemon.listen_to_arriving(&listener);
+        match listener.accept() {
+            Ok((socket, peer)) => daemon.receive(socket, peer),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                if daemon.is_done(&listener) {
+                    return Ok(());
+                }
+            }
+            Err(error) => {
+                // For example, out of descriptors. Wait for other connections to close.
+                warn!("accept: {error}");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+    }
+}
+
+/// A connection whose preamble has not fully arrived.
+struct Arriving {
+    socket: TcpStream,
+    peer: SocketAddr,
+    /// The preamble bytes received so far.
+    said: Vec<u8>,
+    until: Instant,
+}
+
+impl Arriving {
+    /// Reads without blocking and returns the preamble once it is complete. On error, drop the connection.
+    fn hear(&mut self) -> Result<Option<Preamble>, PreambleError> {
+        let mut bytes = [0; PREAMBLE_BYTES];
+        // Do not read past the preamble: the rest belongs to the session.
+        let room = &mut bytes[self.said.len()..];
+        match self.socket.read(room) {
+            Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            Ok(count) => self.said.extend_from_slice(&room[..count]),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error.into()),
+        }
+        match <&[u8; PREAMBLE_BYTES]>::try_from(self.said.as_slice()) {
+            Ok(whole) => Preamble::decode(whole).map(Some),
+            Err(_) => Ok(None),
+        }
+    }
+}
+
+/// The daemon's record of a session process.
+struct Child {
+    session: SessionId,
+    /// Socket for passing reconnections to the session.
+    arrivals: UnixStream,
+    pid: u32,
+    peer: IpAddr,
+    /// Index of the session's slot in the quota table.
+    place: usize,
+    /// Control socket. The session sends its home's key; the daemon sends drain and end requests.
+    control: UnixStream,
+    /// The home's key, once it is authenticated.
+    key: Option<Fingerprint>,
+    /// When the session was asked to end.
+    told: Option<Instant>,
+}
+
+impl Child {
+    /// Asks the session's home to move its guests away.
+    fn vacate(&mut self) {
+        if self.told.is_none() {
+            let _ = self.control.write_all(&[session::VACATE]);
+        }
+    }
+
+    /// Asks the session to send `why` to its home and end.
+    fn end(&mut self, why: &str, now: Instant) {
+        let _ = self.control.write_all(why.as_bytes());
+        let _ = self.control.shutdown(std::net::Shutdown::Write);
+        self.told = Some(now);
+    }
+}
+
+struct Daemon<'a> {
+    options: &'a Options,
+    /// Signalfd for child exits and shutdown requests.
+    signals: std::os::fd::OwnedFd,
+    ledger: Ledger,
+    sessions: Vec<Child>,
+    arriving: Vec<Arriving>,
+    /// Change time, size and inode of `authorized_homes` when last read. `None` forces a reload.
+    admitted: Option<(SystemTime, u64, u64)>,
+    looked: Instant,
+    /// Whether `authorized_homes` was missing at the last check. One miss is tolerated, since an editor may
+    /// be replacing it.
+    missed: bool,
+    /// When the daemon last had a connection or session.
+    needed: Instant,
+    /// Whether `SIGINT` has been received.
+    interrupted: bool,
+    /// Deadline set by `SIGTERM`, at which the daemon exits even if guests remain.
+    until: Option<Instant>,
+    /// Whether the daemon exits as soon as homes have been notified.
+    stopping: bool,
+}
+
+impl Daemon<'_> {
+    /// Waits for a connection, a session exit or the next periodic check.
+    fn wait(&self, listener: &TcpListener) -> io::Result<()> {
+        let mut polls = vec![
+            PollFd::new(listener, PollFlags::IN),
+            PollFd::new(&self.signals, PollFlags::IN),
+        ];
+        let strangers = self.sessions.iter().filter(|child| child.key.is_none());
+        polls.extend(strangers.map(|child| PollFd::new(&child.control, PollFlags::IN)));
+        polls.extend(
+            self.arriving
+                .iter()
+                .map(|one| PollFd::new(&one.socket, PollFlags::IN)),
+        );
+        let has_homes = self.sessions.iter().any(|child| child.key.is_some())
+            || !self.arriving.is_empty()
+            || self.options.idle.is_some();
+        // The daemon is not notified when the last guest exits, so it polls.
+        let is_draining = self.ledger.is_draining();
+        let limit = Timespec {
+            tv_sec: if is_draining {
+                0
+            } else {
+                LOOK_PERIOD.as_secs() as i64
+            },
+            tv_nsec: if is_draining { DRAIN_PERIOD_NS } else { 0 },
+        };
+        let has_limit = has_homes || is_draining;
+        rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, has_limit.then_some(&limit)))?;
+        Ok(())
+    }
+
+    /// Handles signals, and ends the sessions once a draining node has no guests. Returns true if the daemon
+    /// should exit.
+    fn heed_signals(&mut self) -> bool {
+        for signal in signals::taken(&self.signals) {
+            let again = match signal {
+                libc::SIGINT => std::mem::replace(&mut self.interrupted, true),
+                libc::SIGTERM => self.until.replace(Instant::now() + VACATE_TIME_MAX).is_some(),
+                _ => false,
+            };
+            if again {
+                self.stopping = true;
+            }
+            if signal != libc::SIGCHLD && !self.ledger.is_draining() {
+                self.ledger.drain();
+                for child in &mut self.sessions {
+                    child.vacate();
+                }
+                let count = self.ledger.guests();
+                if count == 0 {
+                    continue;
+                }
+                let more = match signal {
+                    libc::SIGINT => " (Ctrl-C again ends them at once)",
+                    _ => "",
+                };
+                let text = format!(
+                    "accepting no new programs; exiting when {count} guests have ended or moved to other nodes{more}\n"
+                );
+                // The terminal may have been closed.
+                let _ = io::stdout().write_all(text.as_bytes());
+            }
+        }
+        if let Some(until) = self.until
+            && (self.ledger.is_vacated() || Instant::now() >= until)
+        {
+            self.stopping = true;
+        }
+        if !self.stopping && (!self.ledger.is_draining() || self.ledger.guests() > 0) {
+            return false;
+        }
+        let now = Instant::now();
+        for child in self.sessions.iter_mut().filter(|child| child.told.is_none()) {
+            child.end("its owner shut it down", now);
+        }
+        self.sessions.is_empty()
+    }
+
+    /// Returns whether the idle timeout has expired and no client is about to connect.
+    fn is_done(&mut self, listener: &TcpListener) -> bool {
+        let Some(idle) = &self.options.idle else {
+            return false;
+        };
+        if !self.sessions.is_empty() || !self.arriving.is_empty() {
+            self.needed = Instant::now();
+        }
+        if self.needed.elapsed() < idle.time_max {
+            return false;
+        }
+        let Ok(lock) = std::fs::File::open(&idle.lock) else {
+            // The directory was removed, so clients can no longer find this daemon.
+            return true;
+        };
+        if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+            return false;
+        }
+        // The previous holder of the lock may have connected.
+        let mut waiting = [PollFd::new(listener, PollFlags::IN)];
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        let done = rustix::event::poll(&mut waiting, Some(&now)) == Ok(0);
+        if done {
+            // Hold this lock until exit, which also releases the lock on the `daemon` file.
+            std::mem::forget(lock);
+        }
+        done
+    }
+
+    /// Reaps exited session processes and frees their quota slots.
+    fn bury(&mut self) {
+        while let Some(pid) = process::reap_one() {
+            if let Some(index) = self.sessions.iter().position(|child| child.pid == pid) {
+                self.ledger.close(self.sessions.swap_remove(index).place);
+            }
+        }
+    }
+
+    /// Reads the home keys that newly authenticated sessions report.
+    fn hear(&mut self) {
+        for child in self.sessions.iter_mut().filter(|child| child.key.is_none()) {
+            let mut key = [0; 32];
+            // The key is written atomically, so a partial read cannot happen.
+            if child.control.read_exact(&mut key).is_ok() {
+                child.key = Some(Fingerprint::from_bytes(key));
+                // `authorized_homes` may have changed since the session read it.
+                self.admitted = None;
+            }
+        }
+    }
+
+    /// Ends the sessions of homes that are no longer admitted.
+    fn look(&mut self) {
+        let now = Instant::now();
+        for child in &self.sessions {
+            if child.told.is_some_and(|told| now - told > FAREWELL_TIME_MAX) {
+                let _ = signals::kill(child.pid as i32, libc::SIGKILL);
+            }
+        }
+        if now - self.looked < LOOK_PERIOD && self.admitted.is_some()
+            || self.sessions.iter().all(|child| child.key.is_none())
+        {
+            return;
+        }
+        self.looked = now;
+        let state = state_of(&self.options.authorized_homes);
+        let missed = std::mem::replace(&mut self.missed, state.is_none());
+        if state.is_some() && state == self.admitted || state.is_none() && !missed {
+            self.admitted = state.or(self.admitted);
+            return;
+        }
+        let homes = match AuthorizedHomes::load(&self.options.authorized_homes) {
+            Ok(homes) => homes,
+            Err(error) => {
+                // Fail closed: other users may have modified the file.
+                warn!("{error}");
+                AuthorizedHomes::none(&self.options.authorized_homes)
+            }
+        };
+        self.admitted = state;
+        for child in self.sessions.iter_mut().filter(|child| child.told.is_none()) {
+            if let Some(key) = child.key
+                && let Err(why) = homes.admit(key)
+            {
+                info!("the session of {} ends: {why}", child.peer);
+                child.end(&why, now);
+            }
+        }
+    }
+
+    /// Queues a new connection until its preamble arrives.
+    fn receive(&mut self, socket: TcpStream, peer: SocketAddr) {
+        let strangers = self.sessions.iter().filter(|child| child.key.is_none());
+        let all: Vec<IpAddr> = strangers
+            .map(|child| child.peer)
+            .chain(self.arriving.iter().map(|one| one.peer.ip()))
+            .collect();
+        let same = all.iter().filter(|other| **other == peer.ip()).count();
+        if all.len() >= STRANGERS_MAX || same >= STRANGERS_PER_ADDRESS_MAX {
+            debug!("too many concurrent connections: rejecting {peer}");
+            return;
+        }
+        if let Err(error) = socket.set_nonblocking(true) {
+            return warn!("connection of {peer}: {error}");
+        }
+        self.arriving.push(Arriving {
+            socket,
+            peer,
+            said: Vec::with_capacity(PREAMBLE_BYTES),
+            until: Instant::now() + PREAMBLE_TIME_MAX,
+        });
+    }
+
+    /// Dispatches connections whose preamble is complete.
+    fn listen_to_arriving(&mut self, listener: &TcpListener) {
+        let now = Instant::now();
+        let mut index = 0;
+        while index < self.arriving.len() {
+            let one = &mut self.arriving[index];
+            match one.hear() {
+                Ok(None) if one.until > now => index += 1,
+                Ok(None) => drop(self.arriving.swap_remove(index)),
+                Err(error) => {
+                    let one = self.arriving.swap_remove(index);
+                    debug!("connection of {}: {error}", one.peer);
+                }
+                Ok(Some(preamble)) => {
+                    let Arriving { mut socket, peer, .. } = self.arriving.swap_remove(index);
+                    if let Some(refusal) = self.refusal(&preamble) {
+                        // The reply fits in the socket's empty send buffer.
+                        let _ = refusal.write(&mut socket);
+                    } else if let Err(error) = socket.set_nonblocking(false) {
+                        warn!("connection of {peer}: {error}");
+                    } else if preamble.session.is_none() || preamble.session == SessionId::HUB {
+                        self.begin(listener, socket, peer, preamble.session == SessionId::HUB);
+                    } else {
+                        self.pass_on(preamble.session, &socket);
+                    }
+                }
+            }
+        }
+    }
+
+    fn refusal(&self, preamble: &Preamble) -> Option<Answer> {
+        if preamble.protocol != PROTOCOL {
+            let (theirs, older) = (preamble.protocol, Side::Node.older(preamble.protocol));
+            warn!("a home speaks protocol {theirs}, this node {PROTOCOL}: {older}");
+            return Some(Answer::Refused(upgrade::refusal(theirs)));
+        }
+        if preamble.session == SessionId::HUB {
+            let why = "it does not share locks, mail and names: start it with `afield node --share`";
+            return self
+                .options
+                .shared
+                .is_none()
+                .then(|| Answer::Refused(why.to_owned()));
+        }
+        let known = self
+            .sessions
+            .iter()
+            .any(|child| child.session == preamble.session && child.told.is_none());
+        (!preamble.session.is_none() && !known).then_some(Answer::Unknown)
+    }
+
+    /// Passes a reconnection to its session process.
+    fn pass_on(&self, session: SessionId, socket: &TcpStream) {
+        let child = self.sessions.iter().find(|child| child.session == session);
+        if let Some(child) = child
+            && let Err(error) = send_with(&child.arrivals, &[0], socket.as_fd())
+        {
+            // The session is not accepting, or its queue is full. The peer will retry.
+            debug!("another connection for process {}: {error}", child.pid);
+        }
+    }
+
+    /// Forks a session process for a connection.
+    fn begin(&mut self, listener: &TcpListener, socket: TcpStream, peer: SocketAddr, wants_hub: bool) {
+        let is_free = |place: &usize| self.sessions.iter().all(|child| child.place != *place);
+        let Some(place) = (0..SESSIONS_MAX).find(is_free) else {
+            warn!("limit of {SESSIONS_MAX} sessions reached: rejecting {peer}");
+            return;
+        };
+        let made = || {
+            let (ours, control) = UnixStream::pair()?;
+            let (our_arrivals, arrivals) = UnixStream::pair()?;
+            ours.set_nonblocking(true)?;
+            our_arrivals.set_nonblocking(true)?;
+            let session = SessionId::random()?;
+            Ok::<_, io::Error>((ours, our_arrivals, session, control, arrivals))
+        };
+        let (ours, our_arrivals, session, control, arrivals) = match made() {
+            Ok(made) => made,
+            Err(error) => return warn!("session of {peer}: {error}"),
+        };
+        let daemon = std::process::id();
+        match clone::fork_with(0, libc::SIGCHLD, None) {
+            Ok(0) => {
+                close_on_fork(listener);
+                // Keep signals from the daemon's terminal away from guests.
+                let _ = rustix::process::setsid();
+                drop((ours, our_arrivals));
+                // Close the inherited descriptors of other sessions.
+                self.sessions.clear();
+                self.arriving.clear();
+                let begun = Begun {
+                    session,
+                    place,
+                    socket,
+                    control,
+                    arrivals,
+                    wants_hub,
+                };
+                let served = namespaces::die_with_parent(Some(daemon))
+                    .map_err(SessionError::from)
+                    .and_then(|()| serve(self.options, self.ledger, begun));
+                if let Err(error) = &served {
+                    warn!("session of {peer}: {error}");
+                }
+                exit_now(i32::from(served.is_err()));
+            }
+            Ok(pid) => {
+                info!("session of {peer} is process {pid}");
+                self.sessions.push(Child {
+                    session,
+                    arrivals: our_arrivals,
+                    pid,
+                    peer: peer.ip(),
+                    place,
+                    control: ours,
+                    key: None,
+                    told: None,
+                });
+            }
+            Err(error) => warn!("session of {peer}: fork: {error}"),
+        }
+    }
+}
+
+/// Closes the inherited listening socket in a session process.
+fn close_on_fork(listener: &TcpListener) {
+    use std::os::fd::AsRawFd;
+    let number = listener.as_raw_fd() as u32;
+    // The process ends without touching the listener again.
+    let _ = process::close_range(number, number);
+}
+
+/// Returns a file's change time, size and inode number, for change detection.
+fn state_of(path: &Path) -> Option<(SystemTime, u64, u64)> {
+    use std::os::unix::fs::MetadataExt;
+    let found = std::fs::metadata(path).ok()?;
+    // Use ctime, so that permission changes count too.
+    let changed = Duration::new(found.ctime().max(0) as u64, found.ctime_nsec() as u32);
+    Some((SystemTime::UNIX_EPOCH + changed, found.size(), found.ino()))
+}
+
+/// The resources handed to a new session process.
+struct Begun {
+    session: SessionId,
+    place: usize,
+    socket: TcpStream,
+    /// Control socket to the daemon.
+    control: UnixStream,
+    /// Socket on which the daemon passes reconnections.
+    arrivals: UnixStream,
+    /// Whether the connection is for the shared hub instead of a session.
+    wants_hub: bool,
+}
+
+/// Returns the address at which the home reaches this machine. Through ssh the connection is on loopback, so
+/// `SSH_CONNECTION` is used instead.
+fn own_address(socket: &TcpStream) -> Option<IpAddr> {
+    let address = socket.local_addr().ok()?.ip();
+    // Client address, client port, server address, server port.
+    let login = std::env::var("SSH_CONNECTION").unwrap_or_default();
+    let server = login.split(' ').nth(2).and_then(|server| server.parse().ok());
+    server.filter(|_| address.is_loopback()).or(Some(address))
+}
+
+/// Authenticates the peer and serves it if it is admitted.
+fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionError> {
+    let Begun {
+        session,
+        place,
+        mut socket,
+        mut control,
+        arrivals,
+        wants_hub,
+    } = begun;
+    let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
+    Answer::Go.write(&mut socket)?;
+    let address = own_address(&socket);
+    let secured = secure::accept(socket, &options.identity, deadline)?;
+    let key = secured.peer;
+    let stream = Arc::new(SecureStream::new(secured)?);
+    let admitted = AuthorizedHomes::load(&options.authorized_homes)
+        .map_err(|error| {
+            // Do not reveal the details to a peer that is not admitted.
+            warn!("{error}");
+            "it cannot read its list of admitted homes; see its log".to_owned()
+        })
+        .and_then(|homes| homes.admit(key))
+        .and_then(|limits| match limits.closed(wall::moment()) {
+            Some(why) => Err(why),
+            None => Ok(limits),
+        });
+    if wants_hub {
+        if admitted.is_ok() {
+            control.write_all(key.bytes())?;
+        }
+        let admitted = admitted.map(drop);
+        hub::serve(options.shared.as_deref(), admitted, key, stream, control)?;
+        return Ok(());
+    }
+    let bounds = afield_link::resume::Limits {
+        grace: options.grace,
+        ..Default::default()
+    };
+    let carrier = Carrier::begin_on_node(stream, bounds, session, deadline)?;
+    let link = Socket::Carried(carrier.clone());
+    let limits = match admitted {
+        Ok(limits) => limits,
+        Err(why) => {
+            session::refuse(link, &options.name, &why, REFUSAL_TIME_MAX)?;
+            return Err(SessionError::NotAdmitted(key));
+        }
+    };
+    control.write_all(key.bytes())?;
+    crate::journal::known_as(&key.to_string());
+    lend_cpus(&limits, ledger)?;
+    afield_link::sys::keep_freed_memory();
+    let identity = options.identity.clone();
+    let terms = Terms {
+        quota: ledger.open(place, key, limits.guests),
+        limits,
+        control: Some(control),
+        key: Some(key),
+        address,
+        keeping: Some(options.keeping.clone()),
+        leases: None,
+        fd_channel: None,
+        arrivals: Some(Box::new(move || {
+            take_connections(&arrivals, &carrier, &identity, key)
+        })),
+    };
+    let (reader, writer) = stream::split(link)?;
+    session::serve(reader, writer, &options.name, terms)
+}
+
+/// Accepts reconnections from the daemon until it exits. Only the session's own home may resume the session.
+fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identity, key: Fingerprint) {
+    while let Ok(Received {
+        count: 1, descriptor, ..
+    }) = receive_with(arrivals, &mut [0])
+    {
+        let Some(socket) = descriptor.map(TcpStream::from) else {
+            continue;
+        };
+        let identity = identity.clone();
+        carrier.offer(move |deadline| {
+            let mut socket = socket;
+            Answer::Go.write(&mut socket)?;
+            let secured = secure::accept(socket, &identity, deadline)?;
+            if secured.peer != key {
+                return Err(io::Error::other("another home"));
+            }
+            Ok(Arc::new(SecureStream::new(secured)?))
+        });
+    }
+}
+
+/// Restricts this process and its future children to the number of CPUs that the home may use.
+fn lend_cpus(limits: &Limits, ledger: Ledger) -> io::Result<()> {
+    use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+    let Some(count) = limits.cpus else { return Ok(()) };
+    let own = sched_getaffinity(None)?;
+    let there: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|cpu| own.is_set(*cpu)).collect();
+    let first = ledger.next_cpus(count) as usize;
+    let mut lent = CpuSet::new();
+    for step in 0..(count as usize).min(there.len()) {
+        lent.set(there[(first + step) % there.len()]);
+    }
+    sched_setaffinity(None, &lent)?;
+    Ok(())
+}

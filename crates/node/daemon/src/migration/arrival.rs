@@ -1,0 +1,229 @@
+//! The target side of a move: creates a process with the guest's pid and descriptors, and restores the guest
+//! into it.
+
+use std::ffi::CString;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+use afield_guests::OfChildren;
+use afield_guests::descriptors::{Shown, read_name};
+use afield_guests::sys::credentials;
+use afield_guests::sys::inodes::fuse_node;
+use afield_image::{Image, MappedFile};
+use afield_intercept::{Doors, circuits};
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::wire::Descriptor;
+use afield_rpc::Answer;
+use afield_trace::Order;
+use tracing::debug;
+
+use super::departure::{LOOK_FIRST, STILL_TIME_MAX};
+use super::{Moves, Step, renewal, reply, sharing};
+use crate::admission::refuse_memory;
+use crate::spawner::Task;
+
+/// Timeout for starting the target process, which must open its mapped files over the link.
+const START_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Runs all steps of an incoming move. With `precopy`, only the guest's memory arrives at first.
+pub(super) fn arrive(
+    moves: &Moves,
+    (guest, precopy): (MovedGuest, bool),
+    steps: &Receiver<Step>,
+    answer: Answer<Result<(), String>>,
+) {
+    let (doors, pid) = (&moves.doors, guest.spawn.pid);
+    // Guest memory arrives in large frames.
+    afield_link::sys::keep_freed_memory();
+    let attributes = afield_sharing::pending_attributes(&guest.spawn.descriptors);
+    let begun = match precopy {
+        true => renewal::prepare(moves, guest).map(|(restore, precopy)| (restore, Some(precopy))),
+        false => begin(moves, guest).map(|restore| (restore, None)),
+    };
+    let (restore, mut precopy) = match begun {
+        Ok(begun) => {
+            reply(answer, &Ok(()));
+            begun
+        }
+        Err(refusal) => return reply(answer, &Err(refusal.to_string())),
+    };
+    let filler = restore.filler();
+    let mut restore = Some(restore);
+    let mut filled = Ok(());
+    for step in steps {
+        match step {
+            Step::Fill(piece) => {
+                if filled.is_ok() {
+                    filled = filler
+                        .fill(&piece)
+                        .map_err(|error| format!("writing its memory: {}", Refusal::from(error)));
+                }
+            }
+            Step::Filled(answer) => reply(answer, &filled),
+            Step::Renew(guest, answer) => {
+                let renewed = match (restore.take(), precopy.take()) {
+                    (Some(restore), Some(precopy)) => precopy.renew(moves, *guest, restore),
+                    _ => Err(Refusal::new("no process was prepared for it")),
+                };
+                let renewed = renewed.map(|renewed| restore = Some(renewed));
+                reply(answer, &renewed.map_err(|refusal| refusal.to_string()));
+            }
+            Step::Complete(answer) => {
+                // Refuse now, while the guest is still intact at the source, instead of killing it later.
+                let refusal = moves
+                    .memory_bytes
+                    .and_then(|most| refuse_memory(&doors.mount.guests, most));
+                let seal = || {
+                    let sealed =
+                        afield_sharing::set_attributes(doors.mount.guests.leader_of(pid)?, &attributes);
+                    sealed.err().map(|error| format!("sealing its memfd: {error}"))
+                };
+                if let Some(why) = refusal.or_else(seal) {
+                    reply(answer, &Err(why));
+                    continue;
+                }
+                let completed = restore.take().map(|restore| {
+                    doors
+                        .tracer
+                        .run(move |tracer| tracer.finish_restore(pid, restore))
+                        .map_err(|why| why.to_string())
+                });
+                let completed = completed.unwrap_or_else(|| Err("it is complete".to_owned()));
+                reply(answer, &completed.and_then(|result| result));
+            }
+            Step::Run => {
+                poll_again(doors, pid);
+                if let Err(refusal) = doors.tracer.run(move |tracer| tracer.run_here(pid)) {
+                    debug!("{pid} does not run: {refusal}");
+                }
+                moves.hurry(pid, false);
+                return;
+            }
+            other => other.refuse("it has not arrived yet"),
+        }
+    }
+}
+
+/// Decodes an image and checks that it has exactly `mapped` files other than shared memory.
+pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
+    let image = Image::decode(image).map_err(|error| Refusal::new(format!("its image: {error}")))?;
+    match image.files.iter().filter(|file| !file.memory).count() == mapped {
+        true => Ok(image),
+        false => Err(Refusal::new("its image does not fit")),
+    }
+}
+
+/// Has the spawner create the target process, waits for it, and prepares this thread to write its memory.
+pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
+    let doors = &moves.doors;
+    // The copy of an earlier move has been killed, but may still have the pid.
+    let until = Instant::now() + STILL_TIME_MAX;
+    while doors.mount.guests.process(pid).is_some() {
+        if Instant::now() >= until {
+            return Err(Refusal::new("another process on the node has its pid"));
+        }
+        std::thread::sleep(LOOK_FIRST);
+    }
+    let (sender, started) = channel();
+    doors.tracer.note_arrival(pid, sender);
+    doors.tracer.give(Order::ExpectMoved { pid });
+    // The spawner lives as long as the session.
+    let _ = moves.spawner.send(task);
+    started
+        .recv_timeout(START_TIME_MAX)
+        .map_err(|_| Refusal::new("its process does not start"))?
+        .map_err(|error| Refusal::new(error.to_string()))?;
+    moves.hurry(pid, true);
+    if let Some(leader) = doors.mount.guests.leader_of(pid) {
+        credentials::ask_for_files_as(leader)?;
+    }
+    Ok(())
+}
+
+/// Creates the target process and its mappings, ready to receive pages.
+fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refusal> {
+    let doors = &moves.doors;
+    let MovedGuest {
+        mut spawn,
+        closed_on_execve,
+        mapped,
+        sharers,
+        locked,
+        of_children,
+        death_signal,
+        mailboxes,
+        image,
+    } = guest;
+    let pid = spawn.pid;
+    let image = decode(&image, mapped.len())?;
+    spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
+    // Mapped files are opened at numbers above the guest's own descriptors.
+    let highest = spawn.descriptors.iter().map(|descriptor| descriptor.number).max();
+    let first = highest.map_or(3, |number| number.saturating_add(1).max(3));
+    let writable = sharing::writable(&mapped);
+    let (mut numbers, mut mapped) = (first.., mapped.into_iter());
+    let mut open = |(index, file): (usize, &MappedFile)| {
+        let object = match file.memory {
+            true => afield_sharing::mapped_memory(&image, index),
+            false => mapped.next(),
+        };
+        let opened = object.zip(numbers.next());
+        // The restore creates memory that is mapped only privately.
+        opened.map_or(-1, |(object, number)| {
+            spawn.descriptors.push(Descriptor { number, object });
+            number as i32
+        })
+    };
+    let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
+    moves.join((pid, &sharers), &mut spawn.descriptors);
+    start(moves, pid, Task::Start(Box::new(spawn)))?;
+    sharing::note_writable(doors, pid, &writable);
+    note(doors, pid, (of_children, death_signal));
+    note_locks(doors, pid, &locked);
+    circuits::migration::arrive(doors, pid, mailboxes);
+    doors
+        .tracer
+        .run(move |tracer| tracer.begin_restore(pid, image, (&files, &closed_on_execve)))?
+        .map_err(Refusal::new)
+}
+
+/// Records that the files behind the guest's descriptors `locked` may be locked.
+pub(super) fn note_locks(doors: &Doors, pid: u32, locked: &[u32]) {
+    let Some(leader) = doors.mount.guests.leader_of(pid) else {
+        return;
+    };
+    for number in locked {
+        let path = CString::new(format!("/proc/{leader}/fd/{number}")).unwrap_or_default();
+        if let Some((_, node)) = fuse_node(&path) {
+            doors.mount.files.home.note_locks(node);
+        }
+    }
+}
+
+/// Restores the session's bookkeeping for an arriving guest.
+pub(super) fn note(doors: &Doors, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
+    if let Some(process) = doors.mount.guests.lock().process_mut(pid) {
+        process.of_children = OfChildren {
+            ignored: of_children.0,
+            flags: of_children.1,
+        };
+        process.death_signal = death_signal;
+        process.timers = true;
+        process.duplicates.add_any();
+    }
+}
+
+/// Has the kernel poll a guest's home objects again: a process from home had no deputy to watch them while it was restored.
+fn poll_again(doors: &Doors, pid: u32) {
+    for (_, link) in doors
+        .mount
+        .guests
+        .leader_of(pid)
+        .into_iter()
+        .flat_map(super::common::descriptors_of)
+    {
+        if let Shown::Handle(handle) = read_name(&link) {
+            doors.mount.files.wake(handle);
+        }
+    }
+}

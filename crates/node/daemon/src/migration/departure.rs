@@ -1,0 +1,261 @@
+//! The source side of a move: stops and captures a guest, and kills the local copy once it runs elsewhere.
+
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use afield_guests::status::limits_of;
+use afield_guests::sys::credentials;
+use afield_image::{Image, Pages, Sleepers, Tracking};
+use afield_intercept::sockets::promotion::{Turn, take_turn};
+use afield_intercept::{Doors, circuits, waits};
+use afield_link::frame::Kind;
+use afield_link::migration::{MovedGuest, PIECE_BYTES_MAX, Refusal};
+use afield_link::wire::{DeviceNumbers, Spawn};
+use afield_mount::fs::{self, mapped};
+use afield_rpc::Answer;
+use afield_trace::NotStill;
+use tracing::debug;
+
+use super::descriptors::{self, Table};
+use super::{Moves, Step, common, reply, sharing};
+
+/// Timeout for a guest's threads to stop.
+pub(super) const STILL_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Initial and maximum polling interval while waiting for threads to stop.
+pub(super) const LOOK_FIRST: Duration = Duration::from_micros(100);
+pub(super) const LOOK_MAX: Duration = Duration::from_millis(10);
+
+/// Runs all steps of an outgoing move. With `precopy`, most memory has already been sent; the tracker is
+/// returned if the guest is temporarily unable to leave.
+pub(super) fn depart(
+    moves: &Moves,
+    pid: u32,
+    mut precopy: Option<Tracking>,
+    steps: &Receiver<Step>,
+    answer: Answer<Result<MovedGuest, Refusal>>,
+) -> Option<Tracking> {
+    // Guest memory is sent in large frames.
+    afield_link::sys::keep_freed_memory();
+    let (mut pages, image, given) = match leave(moves, pid, &mut precopy) {
+        Ok((guest, pages, image)) => {
+            let given: Vec<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
+            reply(answer, &Ok(guest));
+            (pages, image, given)
+        }
+        Err(refusal) => {
+            stay(moves, pid);
+            let precopy = precopy.filter(|_| refusal.is_temporary);
+            reply(answer, &Err(refusal));
+            return precopy;
+        }
+    };
+    let mut piece = Vec::new();
+    // The channel closes if home kills the guest because its deputy is gone.
+    for step in steps {
+        match step {
+            Step::Pages(answer) => reply(answer, &send(&moves.doors, pid, &mut pages, &mut piece)),
+            Step::Shared(group, answer) => {
+                let shared = sharing::describe(&moves.doors, (pid, &group), (&image, &given), &mut pages);
+                reply(answer, &shared);
+            }
+            Step::Stay => {
+                stay(moves, pid);
+                break;
+            }
+            Step::Departed => {
+                end(&moves.doors, pid);
+                break;
+            }
+            other => other.refuse("it is leaving"),
+        }
+    }
+    None
+}
+
+/// Sends the next chunk of a guest's memory. Returns its length, or 0 at the end.
+pub(super) fn send(doors: &Doors, pid: u32, pages: &mut Pages, piece: &mut Vec<u8>) -> Result<u32, String> {
+    let there = pages.next(PIECE_BYTES_MAX, piece);
+    if !there.map_err(|error| format!("reading its memory: {}", Refusal::from(error)))? {
+        return Ok(0);
+    }
+    let sent = doors.mount.writer.write_frame(Kind::Memory, pid.into(), &[piece]);
+    sent.map_err(|error| error.to_string())?;
+    Ok(piece.len() as u32)
+}
+
+/// Resumes a stopped guest on this node.
+pub(super) fn stay(moves: &Moves, pid: u32) {
+    let doors = &moves.doors;
+    doors.mount.guests.lock().set_departing(pid, false);
+    circuits::migration::stay(doors, pid);
+    if let Err(refusal) = doors.tracer.run(move |tracer| tracer.go_on_here(pid)) {
+        debug!("{pid} stays: {refusal}");
+    }
+    moves.hurry(pid, false);
+}
+
+/// Kills the local copy of a guest that now runs elsewhere. Home knows that the resulting closes do not apply
+/// to the deputy.
+fn end(doors: &Doors, pid: u32) {
+    sharing::disown_mutexes(&doors.mount.guests, pid);
+    if let Err(refusal) = doors.tracer.run(move |tracer| tracer.end_copy(pid)) {
+        debug!("{pid} has left: {refusal}");
+    }
+}
+
+/// The registry data of a guest that is being moved.
+#[derive(Debug, Clone)]
+pub(super) struct Registered {
+    pub pid: u32,
+    pub leader: i32,
+    of_children: (bool, u32),
+    death_signal: bool,
+    devices: DeviceNumbers,
+}
+
+impl Registered {
+    pub(super) fn look(doors: &Doors, pid: u32) -> Result<Self, Refusal> {
+        let register = doors.mount.guests.lock();
+        let process = register.process(pid).filter(|process| process.executed);
+        let process = process.ok_or_else(|| Refusal::temporary("it has not started yet, or has ended"))?;
+        Ok(Self {
+            pid,
+            leader: process.leader,
+            of_children: (process.of_children.ignored, process.of_children.flags),
+            death_signal: process.death_signal,
+            devices: process
+                .devices
+                .clone()
+                .unwrap_or_else(|| doors.mount.files.places.device_numbers()),
+        })
+    }
+
+    /// Builds the description of the guest that is sent to the target.
+    pub(super) fn describe(&self, doors: &Doors, image: &Image, open: Table) -> Result<MovedGuest, Refusal> {
+        let files = image.files.iter().filter(|file| !file.memory);
+        let mapped = files.map(|file| sharing::mapped_file(doors, file));
+        Ok(MovedGuest {
+            spawn: Spawn {
+                pid: self.pid,
+                program: Vec::new(),
+                arguments: Vec::new(),
+                environment: Vec::new(),
+                directory: Vec::new(),
+                umask: Status::of(self.leader)?.umask,
+                limits: limits_of(self.leader)?,
+                ignored: 0,
+                blocked: 0,
+                ids: [0; 6],
+                ipc_owner: credentials::owns_ipc(self.leader),
+                childless: false,
+                clocks_ns: [0; 2],
+                cpus: Vec::new(),
+                is_spread: false,
+                devices: Some(self.devices.clone()),
+                descriptors: open.descriptors,
+            },
+            closed_on_execve: open.closed_on_execve,
+            mapped: mapped.collect(),
+            sharers: Vec::new(),
+            // Filled in by home.
+            locked: Vec::new(),
+            of_children: self.of_children,
+            death_signal: self.death_signal,
+            mailboxes: Vec::new(),
+            image: image.encode().map_err(|error| Refusal::new(error.to_string()))?,
+        })
+    }
+}
+
+/// Stops a guest and captures its state.
+fn leave(
+    moves: &Moves,
+    pid: u32,
+    precopy: &mut Option<Tracking>,
+) -> Result<(MovedGuest, Pages, Image), Refusal> {
+    let doors = &moves.doors;
+    let guest = Registered::look(doors, pid)?;
+    let leader = guest.leader;
+    moves.hurry(pid, true);
+    // From now on, home handles `wait` calls both by this guest and by its parent.
+    waits::leave(doors, pid);
+    let parent = doors.families.lock().parent_of(pid);
+    if let Some(parent) = parent {
+        waits::leave(doors, parent);
+    }
+    circuits::migration::depart(doors, leader)?;
+    common::become_homes(doors, (pid, leader))?;
+    // Exclude other operations that pause guests or replace descriptors until the capture is done.
+    let turn = take_turn(doors, STILL_TIME_MAX)
+        .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
+    let sleepers = Arc::new(Sleepers::sample(leader));
+    keep_still(&turn, pid)?;
+    let mut image = capture(doors, pid, &sleepers)?;
+    sharing::check_address_space(&doors.mount.guests, (pid, leader))?;
+    // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
+    if doors.mount.files.mapped.is_active() {
+        mapped::flush(&doors.mount, None);
+    }
+    fs::settle(&doors.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
+    let open = descriptors::give(doors, (pid, leader), &mut image)?;
+    let pages = match precopy.take() {
+        Some(tracking) => tracking.finish(&mut image)?,
+        None => Pages::new(leader, &image)?,
+    };
+    let mut described = guest.describe(doors, &image, open)?;
+    described.mailboxes = circuits::migration::describe(doors, (pid, leader))?;
+    described
+        .sharers
+        .extend(sharing::is_involved(doors, (pid, leader)).then_some(pid));
+    drop(turn);
+    Ok((described, pages, image))
+}
+
+/// Waits until every thread of a guest is stopped or blocked in a call at home.
+pub(super) fn keep_still(turn: &Turn, pid: u32) -> Result<(), Refusal> {
+    match turn.keep_still(pid, STILL_TIME_MAX) {
+        true => Ok(()),
+        false => Err(Refusal::temporary("its threads do not stop")),
+    }
+}
+
+/// Captures a guest as soon as all its threads are at a safe point. Calls blocked at home are interrupted:
+/// completed ones keep their results, and the others are restarted.
+pub(super) fn capture(doors: &Doors, pid: u32, sleepers: &Arc<Sleepers>) -> Result<Image, Refusal> {
+    let until = Instant::now() + STILL_TIME_MAX;
+    let mut pause = LOOK_FIRST;
+    doors.mount.guests.lock().set_departing(pid, true);
+    loop {
+        doors.interrupt_calls_of(pid);
+        let sleepers = Arc::clone(sleepers);
+        match doors.tracer.run(move |tracer| tracer.capture(pid, &sleepers))? {
+            Ok(image) => return Ok(image),
+            Err(NotStill::Never(why)) => return Err(Refusal::new(why)),
+            Err(NotStill::Busy(why)) if Instant::now() >= until => return Err(Refusal::temporary(why)),
+            Err(NotStill::Busy(_)) => std::thread::sleep(pause),
+        }
+        pause = (2 * pause).min(LOOK_MAX);
+    }
+}
+
+/// Fields of `/proc/TID/status` that the image does not contain.
+struct Status {
+    umask: u32,
+}
+
+impl Status {
+    fn of(leader: i32) -> Result<Self, Refusal> {
+        let text = afield_link::machine::read_proc(format!("/proc/{leader}/status"))?;
+        let value = |name: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::trim)
+        };
+        let umask = value("Umask:").and_then(|text| u32::from_str_radix(text, 8).ok());
+        Ok(Self {
+            umask: umask.unwrap_or(0o022),
+        })
+    }
+}

@@ -1,0 +1,381 @@
+//! Describes a guest's descriptor table so that another node can recreate it.
+//!
+//! Home objects keep their handles, since the deputy that owns them does not move. Home's files are reopened
+//! at the paths that home supplies. Node-local objects are recreated if no other guest holds them; otherwise
+//! the move is refused.
+
+use std::collections::HashMap;
+use std::ffi::CString;
+use std::os::fd::AsFd;
+
+use afield_abi::state::descriptors as rows;
+use afield_guests::Guests;
+use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up};
+use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::seccomp::descriptor_of;
+use afield_image::{Binding, Image};
+use afield_intercept::Doors;
+use afield_intercept::sockets::promotion::{Apart, ApartKind as Kind};
+use afield_link::migration::Refusal;
+use afield_link::open_files::{self, refuse};
+use afield_link::sys::compare::same_open_file;
+use afield_link::sys::owner::{self, Owner};
+use afield_link::wire::{Descriptor, Inherited};
+use afield_mount::fs::{HANDLE, PROC, SPECIAL};
+use rustix::fs::FileType;
+
+use super::common::{MEMFD, descriptors_of, leaves_behind};
+use crate::sandbox::mounts::OWN_DEVICES;
+
+/// A portable description of a guest's descriptor table.
+#[derive(Debug, Default)]
+pub struct Table {
+    pub descriptors: Vec<Descriptor>,
+    pub closed_on_execve: Vec<u32>,
+}
+
+/// A descriptor for a node-local object such as a pipe.
+struct Own {
+    number: u32,
+    link: Vec<u8>,
+    kind: Kind,
+    writes: bool,
+}
+
+/// Lists a guest's descriptors whose file offset is maintained at home.
+pub fn with_offsets_at_home(doors: &Doors, leader: i32) -> Vec<Descriptor> {
+    let open = descriptors_of(leader).filter_map(|(number, _)| {
+        let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
+        let (mount, node) = fuse_node(&path)?;
+        let is_object = doors.mount.files.places.is_mount(mount) && node & (HANDLE | SPECIAL) != 0;
+        let handle = doors.mount.files.object_of(node).filter(|_| is_object)?;
+        let object = doors
+            .mount
+            .files
+            .handles
+            .give(handle, &look_up(leader, number)?)?;
+        matches!(object, Inherited::Handle { stream: false, .. }).then_some(Descriptor { number, object })
+    });
+    open.collect()
+}
+
+/// Describes the descriptor table of a stopped guest.
+pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Result<Table, Refusal> {
+    open_files::check_table(leader, doors.mount.guests.leaders())?;
+    let mut numbers = open_files::numbers_in(&format!("/proc/{leader}/fd"))?;
+    let leaves = leaves_behind(doors, (pid, leader));
+    numbers.retain(|number| !leaves(*number));
+    let mut table = Table::default();
+    // Descriptors that share an open file must still do so afterwards. Group them by inode ID or link target.
+    let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
+    let mut own: Vec<Own> = Vec::new();
+    let mut positioned: HashMap<u64, Vec<u32>> = HashMap::new();
+    let mut kernel_files: Vec<Descriptor> = Vec::new();
+    for number in numbers {
+        let Some(file) = look_up(leader, number) else {
+            continue;
+        };
+        let same = |other: u32| same_open_file((leader, other), (leader, number));
+        let place = format!("/proc/{leader}/fd/{number}");
+        let link = std::fs::read_link(&place).unwrap_or_default();
+        let name = || format!("descriptor {number} ({})", link.display());
+        let text = link.clone().into_os_string().into_encoded_bytes();
+        let mut flags = file.flags as u32;
+        let node = CString::new(place.as_str())
+            .ok()
+            .and_then(|path| fuse_node(&path));
+        let object = match node {
+            Some((mount, node)) if doors.mount.files.places.is_mount(mount) => match node {
+                _ if node & (HANDLE | SPECIAL) != 0 => {
+                    let handle = doors.mount.files.object_of(node);
+                    let given = handle.and_then(|handle| doors.mount.files.handles.give(handle, &file));
+                    given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
+                }
+                _ if node & PROC != 0 => {
+                    return Err(Refusal::temporary(format!(
+                        "it has a file of the node's /proc open: {}",
+                        name()
+                    )));
+                }
+                _ => {
+                    let known = files.entry(node).or_default();
+                    if let Some(&other) = known.iter().find(|other| same(**other)) {
+                        table.add(number, Inherited::Same { number: other }, &file);
+                        continue;
+                    }
+                    known.push(number);
+                    if descriptors::is_directory(leader, number) {
+                        if text.ends_with(b" (deleted)") {
+                            return Err(refuse(rows::REMOVED_DIRECTORY, number, &text));
+                        }
+                        flags |= libc::O_DIRECTORY as u32;
+                    } else if flags & libc::O_PATH as u32 == 0 {
+                        positioned.entry(node).or_default().push(number);
+                    }
+                    Inherited::File {
+                        node,
+                        path: Vec::new(),
+                        inode: file.inode,
+                        flags,
+                        offset: file.offset,
+                    }
+                }
+            },
+            _ => match (device(&place, file.flags as u32), Kind::of(&text)) {
+                (Some(device), _) => device,
+                (None, Some(Kind::Pipe)) if flags & (libc::O_RDWR | libc::O_PATH) as u32 != 0 => {
+                    return Err(refuse(rows::REOPENED_PIPE, number, &text));
+                }
+                (None, Some(kind)) => {
+                    let earlier = own.iter().find(|other| other.link == text && same(other.number));
+                    if let Some(other) = earlier {
+                        table.add(number, Inherited::Same { number: other.number }, &file);
+                        continue;
+                    }
+                    own.push(Own {
+                        number,
+                        link: text,
+                        kind,
+                        writes: file.flags as i32 & libc::O_ACCMODE == libc::O_WRONLY,
+                    });
+                    continue;
+                }
+                (None, None) if text.starts_with(MEMFD) => {
+                    return Err(Refusal::temporary(format!("it has just created {}", name())));
+                }
+                (None, None) => match kernel_files.iter().find(|other| same(other.number)) {
+                    Some(&Descriptor {
+                        number: of,
+                        ref object,
+                    }) => {
+                        if *object == Inherited::Proc {
+                            image.bindings.push(Binding::Duplicate { number, of, flags });
+                        }
+                        Inherited::Same { number: of }
+                    }
+                    None => {
+                        let object = kernel_file(pid, (number, &text), &file, image)?;
+                        kernel_files.push(Descriptor {
+                            number,
+                            object: object.clone(),
+                        });
+                        object
+                    }
+                },
+            },
+        };
+        table.add(number, object, &file);
+    }
+    alone(&doors.mount.guests, pid, leader, &positioned)?;
+    table.add_own(Apart { doors, leader }, pid, &own, image)?;
+    table.descriptors.sort_by_key(|descriptor| descriptor.number);
+    Ok(table)
+}
+
+impl Table {
+    fn add(&mut self, number: u32, object: Inherited, file: &descriptors::Descriptor) {
+        self.descriptors.push(Descriptor { number, object });
+        if file.flags & libc::O_CLOEXEC as u64 != 0 {
+            self.closed_on_execve.push(number);
+        }
+    }
+
+    /// Adds the node-local objects, which the target recreates. Fails if another guest holds any of them.
+    fn add_own(&mut self, guest: Apart<'_>, pid: u32, all: &[Own], image: &mut Image) -> Result<(), Refusal> {
+        let promoted = all
+            .iter()
+            .filter(|own| matches!(own.kind, Kind::Pipe | Kind::Pair | Kind::Counter));
+        let mut things: Vec<(u32, Vec<u8>)> = promoted.map(|own| (own.number, own.link.clone())).collect();
+        // The peer of a socket pair is a separate inode and must be checked too.
+        let mut pairs = HashMap::new();
+        for socket in all.iter().filter(|own| own.kind == Kind::Pair) {
+            let ends = guest.ends_of(&socket.link);
+            let ends =
+                ends.map_err(|why| Refusal::new(format!("its descriptor {}: {why}", socket.number)))?;
+            let links = ends.map(|end| format!("socket:[{end}]").into_bytes());
+            things.extend(links.iter().map(|link| (socket.number, link.clone())));
+            pairs.insert(socket.number, (ends, links));
+        }
+        if let Some((number, other)) = guest.other_holder(pid, &things) {
+            // Usually the other process was just forked and will close the descriptor on `execve`.
+            return Err(Refusal::temporary(format!(
+                "its descriptor {number} refers to a node-local object shared with process {other}"
+            )));
+        }
+        let signalfds: Vec<u32> = descriptors_of(guest.leader)
+            .filter(|(_, link)| Kind::of(link) == Some(Kind::Signals))
+            .map(|(number, _)| number)
+            .collect();
+        for own in all {
+            let Some(file) = look_up(guest.leader, own.number) else {
+                continue;
+            };
+            let why = |why: String| Refusal::new(format!("its descriptor {}: {why}", own.number));
+            let sharer = || {
+                let (_, other) = guest.other_holder(pid, &[(own.number, own.link.clone())])?;
+                Some((other, guest.doors.mount.guests.leader_of(other)?))
+            };
+            if own.kind == Kind::Timer
+                && let Some(other) = sharer()
+            {
+                return Err(open_files::refuse_shared(
+                    rows::SHARED_TIMERFD,
+                    (guest.leader, own.number),
+                    other,
+                ));
+            }
+            image.bindings.extend(own.signals(guest, pid, file.flags as u32)?);
+            if own.kind == Kind::Watches {
+                let watched = open_files::epoll_registrations((guest.leader, own.number), sharer)?;
+                image.bind_signal_watches(own.number, &watched, &signalfds);
+                let flags = file.flags as u32;
+                self.add(own.number, Inherited::Watches { flags, watched }, &file);
+                continue;
+            }
+            // Find the ends that the guest holds, and which end this descriptor is.
+            let (sockets, ends, end) = match own.kind {
+                Kind::Pipe => {
+                    let end =
+                        |writes| same_kind(all, |other| other.link == own.link && other.writes == writes);
+                    ([0; 2], [end(false), end(true)], usize::from(own.writes))
+                }
+                Kind::Pair => {
+                    let (sockets, links) = &pairs[&own.number];
+                    let end = |link: &Vec<u8>| same_kind(all, |other| other.link == *link);
+                    (
+                        *sockets,
+                        [end(&links[0]), end(&links[1])],
+                        usize::from(own.link == links[1]),
+                    )
+                }
+                _ => ([0; 2], [Some(own.number), None], 0),
+            };
+            if ends[end] != Some(own.number) {
+                return Err(refuse(rows::REOPENED_PIPE, own.number, &own.link));
+            }
+            let object = ends.into_iter().flatten().min().unwrap_or(own.number);
+            let making = match object == own.number {
+                true => guest.making(own.kind, ends, sockets).map_err(why)?,
+                false => Vec::new(),
+            };
+            let object = Inherited::Own {
+                object: object.into(),
+                end: end as u8,
+                making,
+            };
+            self.add(own.number, object, &file);
+        }
+        Ok(())
+    }
+}
+
+impl Own {
+    /// The binding that restores its signal-driven I/O, if it has any.
+    fn signals(&self, guest: Apart<'_>, pid: u32, flags: u32) -> Result<Option<Binding>, Refusal> {
+        if !matches!(self.kind, Kind::Pipe | Kind::Pair) {
+            return Ok(None);
+        }
+        let number = self.number;
+        let Owner { kind, id, signal } = Owner::of(descriptor_of(guest.leader, number as i32)?.as_fd())?;
+        let owner = match id {
+            0 => None,
+            _ if kind == owner::GROUP || guest.doors.mount.guests.pid_of(id) != Some(pid) => {
+                return Err(refuse(rows::FOREIGN_OWNER, number, &self.link));
+            }
+            _ if id != guest.leader => return Err(refuse(rows::THREAD_OWNER, number, &self.link)),
+            _ => Some(kind),
+        };
+        let is_used = owner.is_some() || signal != 0 || flags & libc::O_ASYNC as u32 != 0;
+        Ok(is_used.then_some(Binding::Signals {
+            number,
+            owner,
+            signal,
+            flags,
+        }))
+    }
+}
+
+/// Describes an open file of the node's own `/proc` or `/sys`. The target opens its file of the same name.
+fn kernel_file(
+    pid: u32,
+    (number, link): (u32, &[u8]),
+    file: &descriptors::Descriptor,
+    image: &mut Image,
+) -> Result<Inherited, Refusal> {
+    let path = str::from_utf8(link).unwrap_or_default();
+    let path = path.strip_prefix(&format!("/{HIDDEN_DIRECTORY}")).unwrap_or(path);
+    if !path.starts_with("/proc/") && !path.starts_with("/sys/") {
+        return Err(refuse(rows::UNKNOWN, number, link));
+    }
+    // Some of these names are symbolic links on a node.
+    let flags = file.flags as u32 & !(libc::O_NOFOLLOW as u32);
+    let exists = !path.ends_with(" (deleted)");
+    match path.strip_prefix(&format!("/proc/{pid}/")) {
+        Some(name) if exists && image.bind_proc_file(number, name, flags, file.offset as u64) => {
+            Ok(Inherited::Proc)
+        }
+        None if exists => Ok(Inherited::Path {
+            path: path.into(),
+            flags,
+            offset: file.offset,
+        }),
+        _ => Err(Refusal::temporary(format!(
+            "its descriptor {number} refers to {path}, which no longer exists"
+        ))),
+    }
+}
+
+/// Returns the number of the first descriptor that matches `is_such`.
+fn same_kind(all: &[Own], is_such: impl Fn(&&Own) -> bool) -> Option<u32> {
+    all.iter().find(is_such).map(|own| own.number)
+}
+
+/// Describes a descriptor for a device that every node has, such as `/dev/null`.
+fn device(place: &str, flags: u32) -> Option<Inherited> {
+    let status = rustix::fs::stat(place).ok()?;
+    if FileType::from_raw_mode(status.st_mode) != FileType::CharacterDevice
+        || rustix::fs::major(status.st_rdev) != 1
+    {
+        return None;
+    }
+    let name = match rustix::fs::minor(status.st_rdev) {
+        3 => "null",
+        5 => "zero",
+        7 => "full",
+        8 => "random",
+        9 => "urandom",
+        _ => return None,
+    };
+    OWN_DEVICES.contains(&name).then(|| Inherited::Device {
+        name: name.to_owned(),
+        flags,
+    })
+}
+
+/// Checks that no other guest shares these open files, whose offsets are maintained on the node.
+fn alone(guests: &Guests, pid: u32, leader: i32, files: &HashMap<u64, Vec<u32>>) -> Result<(), Refusal> {
+    for (other, thread) in guests.leaders() {
+        if other == pid || files.is_empty() {
+            continue;
+        }
+        let entries = std::fs::read_dir(format!("/proc/{thread}/fd"))
+            .into_iter()
+            .flatten();
+        for entry in entries.flatten() {
+            let number = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<u32>().ok());
+            let Some(number) = number else { continue };
+            let path = CString::new(format!("/proc/{thread}/fd/{number}")).unwrap_or_default();
+            let node = fuse_node(&path).map_or(0, |(_, node)| node);
+            let same = |own: &&u32| same_open_file((leader, **own), (thread, number));
+            if let Some(own) = files.get(&node).and_then(|own| own.iter().find(same)) {
+                return Err(Refusal::temporary(format!(
+                    "its descriptor {own} shares an open file and its offset with process {other}"
+                )));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,279 @@
+//! Guests that are moved to another node, or come from one.
+//!
+//! Home leads (`afield_agent::migration`): it has the source stop the guest ([`departure`]), passes on what that is and has in memory, and has the target make a
+//! process that is the same ([`arrival`]). Each such guest has a thread here, which does one step after the other as home asks for them.
+//!
+//! Before that most of a guest's memory is copied while it runs ([`precopy`]), into a process that becomes it in the end ([`renewal`]).
+
+mod arrival;
+mod common;
+mod departure;
+mod descriptors;
+mod precopy;
+mod renewal;
+mod sharing;
+
+use std::collections::HashMap;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use afield_guests::sys::process;
+use afield_intercept::Doors;
+use afield_link::migration::{FRAME_BYTES_MAX, MovedGuest, PIECES_MAX, Refusal};
+use afield_link::sharing::SharedDescriptors;
+use afield_rpc::Answer;
+use tracing::debug;
+
+use crate::session::{SessionError, start};
+use crate::spawner::Task;
+pub use sharing::sharers;
+
+/// A step of a move, requested by home and executed by the guest's worker thread.
+#[derive(Debug)]
+pub enum Step {
+    /// Source: start the next pre-copy round.
+    Round(Answer<Result<(), String>>),
+    /// Source: end the pre-copy, then stop and capture the guest.
+    Depart(Answer<Result<MovedGuest, Refusal>>),
+    /// Its whole group is stopped.
+    Shared(Vec<u32>, Answer<Result<SharedDescriptors, Refusal>>),
+    /// Source: send the next chunk of guest memory.
+    Pages(Answer<Result<u32, String>>),
+    /// Source: abort the move and resume the guest here.
+    Stay,
+    /// Source: the guest runs elsewhere, so kill the local copy.
+    Departed,
+    /// Target: write a chunk of guest memory.
+    Fill(Vec<u8>),
+    /// Target: reply once all earlier chunks are written.
+    Filled(Answer<Result<(), String>>),
+    /// Target: apply the guest's final state to the pre-copied process.
+    Renew(Box<MovedGuest>, Answer<Result<(), String>>),
+    /// Target: all memory has been sent, so finish the restore.
+    Complete(Answer<Result<(), String>>),
+    /// Target: resume the guest here.
+    Run,
+}
+
+impl Step {
+    /// Rejects a step that is invalid in the current phase, replying with `why` if it expects a reply.
+    fn refuse(self, why: &str) {
+        match self {
+            Self::Depart(answer) => reply(answer, &Err(why.into())),
+            Self::Shared(_, answer) => reply(answer, &Err(why.into())),
+            Self::Pages(answer) => reply(answer, &Err(why.to_owned())),
+            Self::Round(answer) | Self::Renew(_, answer) | Self::Filled(answer) | Self::Complete(answer) => {
+                reply(answer, &Err(why.to_owned()));
+            }
+            Self::Fill(_) | Self::Stay | Self::Departed | Self::Run => debug!("{why}"),
+        }
+    }
+}
+
+/// Capacity of a move worker's queue. Home sends at most [`PIECES_MAX`] unacknowledged chunks, and few other
+/// steps.
+const STEPS_MAX: usize = 4 * PIECES_MAX;
+
+/// The guests of a session that are being moved.
+#[derive(Debug)]
+pub struct Moves {
+    doors: Arc<Doors>,
+    /// Channel to the spawner, which creates the processes of arriving guests.
+    spawner: Sender<Task>,
+    /// Whether guests run at normal instead of idle priority.
+    compete: bool,
+    /// Limit on the total memory of all guests.
+    memory_bytes: Option<u64>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The thread of each guest's latest move.
+    threads: HashMap<u32, Worker>,
+    number_next: u64,
+    arriving: sharing::Arriving,
+}
+
+#[derive(Debug)]
+struct Worker {
+    number: u64,
+    /// `None` once the move is cancelled.
+    steps: Option<SyncSender<Step>>,
+    /// Disconnects when the thread ends.
+    end: Receiver<()>,
+}
+
+impl Moves {
+    /// Creates a session's move state.
+    pub fn new(doors: Arc<Doors>, spawner: Sender<Task>, compete: bool, memory_bytes: Option<u64>) -> Self {
+        Self {
+            doors,
+            spawner,
+            compete,
+            memory_bytes,
+            state: Mutex::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Unregisters an exited move worker, unless a newer one has replaced it.
+    fn leave(&self, pid: u32, number: u64) {
+        let mut state = self.lock();
+        state.arriving.remove(&pid);
+        if state
+            .threads
+            .get(&pid)
+            .is_some_and(|worker| worker.number == number)
+        {
+            state.threads.remove(&pid);
+        }
+    }
+
+    /// Cancels the move of a guest that is about to be killed.
+    pub fn forget(&self, pid: u32) {
+        let steps = self
+            .lock()
+            .threads
+            .get_mut(&pid)
+            .and_then(|worker| worker.steps.take());
+        let guests = &self.doors.mount.guests;
+        if steps.is_some() && guests.process(pid) == Some(false) {
+            sharing::disown_mutexes(guests, pid);
+        }
+    }
+
+    /// Queues a step for a guest's move worker. Returns the step if there is no worker or its queue is full.
+    fn give(&self, pid: u32, step: Step) -> Result<(), TrySendError<Step>> {
+        match self
+            .lock()
+            .threads
+            .get(&pid)
+            .and_then(|worker| worker.steps.as_ref())
+        {
+            Some(thread) => thread.try_send(step),
+            None => Err(TrySendError::Disconnected(step)),
+        }
+    }
+
+    /// Dispatches a move step from home. Called by the link reader.
+    pub fn step(&self, pid: u32, step: Step) {
+        let (TrySendError::Full(step) | TrySendError::Disconnected(step)) = match self.give(pid, step) {
+            Ok(()) => return,
+            Err(unsent) => unsent,
+        };
+        // The link reader must not write to the link, so reply from another thread.
+        let refuse = move |_: &Arc<Doors>| step.refuse(&format!("process {pid} is not being moved"));
+        self.doors.with_memory(Box::new(refuse));
+    }
+
+    /// Queues a memory chunk for an arriving guest. Called by the link reader.
+    ///
+    /// # Errors
+    /// Fails if the chunk is too large or home has exceeded its send window.
+    pub fn fill(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
+        let bytes = piece.len();
+        let given = match u32::try_from(pid) {
+            Ok(pid) if bytes <= FRAME_BYTES_MAX => self.give(pid, Step::Fill(piece)),
+            _ => Err(TrySendError::Full(Step::Fill(piece))),
+        };
+        match given {
+            // A disconnected queue means that the move was aborted.
+            Ok(()) | Err(TrySendError::Disconnected(_)) => Ok(()),
+            Err(TrySendError::Full(_)) => Err(SessionError::Violation(format!(
+                "no buffer space for {bytes} bytes of a guest's memory"
+            ))),
+        }
+    }
+
+    /// Starts an outgoing move without pre-copy. Called by the link reader.
+    pub fn depart(self: &Arc<Self>, pid: u32, answer: Answer<Result<MovedGuest, Refusal>>) {
+        self.begin(pid, answer, move |moves, steps, answer| {
+            departure::depart(moves, pid, None, &steps, answer);
+        });
+    }
+
+    /// Starts pre-copying a guest's memory. Called by the link reader.
+    pub fn precopy(self: &Arc<Self>, pid: u32, answer: Answer<Result<(MovedGuest, u64), Refusal>>) {
+        self.begin(pid, answer, move |moves, steps, answer| {
+            precopy::send(moves, pid, &steps, answer);
+        });
+    }
+
+    /// Starts an incoming move; with `precopy`, only the address space is set up at first. Called by the link
+    /// reader.
+    pub fn arrive(
+        self: &Arc<Self>,
+        (guest, precopy): (MovedGuest, bool),
+        answer: Answer<Result<(), String>>,
+    ) {
+        let pid = guest.spawn.pid;
+        self.begin(pid, answer, move |moves, steps, answer| {
+            arrival::arrive(moves, (guest, precopy), &steps, answer);
+        });
+    }
+
+    fn begin<T, E>(
+        self: &Arc<Self>,
+        pid: u32,
+        answer: Answer<Result<T, E>>,
+        work: impl FnOnce(&Self, Receiver<Step>, Answer<Result<T, E>>) + Send + 'static,
+    ) where
+        T: serde::Serialize + Send + 'static,
+        E: serde::Serialize + Send + 'static,
+    {
+        let ((sender, steps), (alive, end)) = (sync_channel(STEPS_MAX), sync_channel(0));
+        let (number, previous) = {
+            let mut state = self.lock();
+            state.number_next += 1;
+            let (number, steps) = (state.number_next, Some(sender));
+            let previous = state.threads.insert(pid, Worker { number, steps, end });
+            (number, previous.map(|worker| worker.end))
+        };
+        self.doors.mount.facts.end();
+        let working = Arc::clone(self);
+        let started = start("move", move || {
+            // Home begins a move only after it has ended the last one, whose thread may still have steps in its queue.
+            if let Some(end) = previous {
+                let _ = end.recv();
+            }
+            work(&working, steps, answer);
+            working.leave(pid, number);
+            drop(alive);
+        });
+        if let Err(error) = started {
+            // Dropping the `Answer` reports the failure to home.
+            debug!("moving {pid}: {error}");
+            self.leave(pid, number);
+        }
+    }
+
+    /// Switches a guest's threads between normal and idle priority. During capture and restore they execute
+    /// injected calls, which hold up the tracer and the move.
+    fn hurry(&self, pid: u32, hurries: bool) {
+        let leader = self.doors.mount.guests.leader_of(pid);
+        let Some(leader) = leader.filter(|_| !self.compete) else {
+            return;
+        };
+        let threads = std::fs::read_dir(format!("/proc/{leader}/task"));
+        for thread in threads.into_iter().flatten().flatten() {
+            let thread = thread.file_name().to_str().and_then(|name| name.parse().ok());
+            let set = match hurries {
+                true => thread.map(process::compute_as_usual),
+                false => thread.map(process::compute_when_idle),
+            };
+            if let Some(Err(error)) = set {
+                debug!("priority of {pid}: {error}");
+            }
+        }
+    }
+}
+
+fn reply<T: serde::Serialize>(answer: Answer<T>, value: &T) {
+    if let Err(error) = answer.send(value) {
+        debug!("notifying home: {error}");
+    }
+}

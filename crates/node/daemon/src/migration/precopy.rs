@@ -1,0 +1,90 @@
+//! Pre-copy on the source: sends a guest's memory in rounds while it runs, so that it is paused only for the
+//! pages it dirtied last.
+
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::Instant;
+
+use afield_image::{Sleepers, Tracking};
+use afield_intercept::sockets::promotion::take_turn;
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_rpc::Answer;
+
+use super::departure::{self, Registered, STILL_TIME_MAX, capture, keep_still, stay};
+use super::descriptors::{self, Table};
+use super::{Moves, Step, common, reply};
+
+/// Sends a running guest's memory as home requests it, until the guest [departs](departure).
+pub(super) fn send(
+    moves: &Moves,
+    pid: u32,
+    steps: &Receiver<Step>,
+    answer: Answer<Result<(MovedGuest, u64), Refusal>>,
+) {
+    afield_link::sys::keep_freed_memory();
+    let mut tracking = match begin(moves, pid) {
+        Ok((guest, still_ns, tracking)) => {
+            reply(answer, &Ok((guest, still_ns)));
+            tracking
+        }
+        Err(refusal) => return reply(answer, &Err(refusal)),
+    };
+    let (mut pages, mut piece) = (None, Vec::new());
+    for step in steps {
+        match step {
+            Step::Round(answer) => {
+                let begun = tracking.round().map(|round| pages = Some(round));
+                let begun = begun.map_err(|error| format!("its memory: {}", Refusal::from(error)));
+                reply(answer, &begun);
+            }
+            Step::Pages(answer) => {
+                let sent = match &mut pages {
+                    Some(pages) => departure::send(&moves.doors, pid, pages, &mut piece),
+                    None => Ok(0),
+                };
+                reply(answer, &sent);
+            }
+            Step::Depart(answer) => {
+                pages = None;
+                match departure::depart(moves, pid, Some(tracking), steps, answer) {
+                    Some(kept) => tracking = kept,
+                    None => return,
+                }
+            }
+            Step::Stay => return,
+            other => other.refuse("its memory is being pre-copied"),
+        }
+    }
+}
+
+/// Briefly stops a guest to capture it and start dirty-page tracking. Also returns the pause in nanoseconds.
+fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal> {
+    let doors = &moves.doors;
+    let guest = Registered::look(doors, pid)?;
+    common::become_homes(doors, (pid, guest.leader))?;
+    let turn = take_turn(doors, STILL_TIME_MAX)
+        .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
+    moves.hurry(pid, true);
+    let sleepers = Arc::new(Sleepers::sample(guest.leader));
+    let begun = Instant::now();
+    let looked = keep_still(&turn, pid).and_then(|()| {
+        let image = Arc::new(capture(doors, pid, &sleepers)?);
+        let tracked = Arc::clone(&image);
+        let tracking = doors.tracer.run(move |tracer| tracer.track(pid, &tracked))?;
+        Ok((image, tracking.map_err(Refusal::new)?))
+    });
+    drop(turn);
+    stay(moves, pid);
+    let still_ns = begun.elapsed().as_nanos() as u64;
+    let (image, tracking) = looked?;
+    if image.files.iter().any(|file| file.memory)
+        && !super::sharing::deferred(doors, (pid, guest.leader)).is_empty()
+    {
+        return Err(Refusal::new("it has descriptors of shared memory"));
+    }
+    let open = Table {
+        descriptors: descriptors::with_offsets_at_home(doors, guest.leader),
+        closed_on_execve: Vec::new(),
+    };
+    Ok((guest.describe(doors, &image, open)?, still_ns, tracking))
+}

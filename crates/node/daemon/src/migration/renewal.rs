@@ -1,0 +1,210 @@
+//! Pre-copy on the target: a process is created and filled with memory while the guest still runs elsewhere,
+//! and receives the remaining state at the end.
+//!
+//! The process has the guest's pid, working directory and seccomp filter from the start. If any of these has
+//! changed by the end, a new process is needed.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use afield_image::Restore;
+use afield_intercept::circuits;
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::wire::{Descriptor, Inherited, Spawn};
+use afield_trace::Renewal;
+
+use super::{Moves, arrival, sharing};
+use crate::spawner::{Furnishing, Prepared, Task};
+
+/// Upper bound on the first descriptor number used for mapped files. The guest's own descriptors lie below
+/// that number.
+const FIRST_MAX: u64 = 8192;
+
+/// Timeout for reopening the guest's descriptors, which may need many round trips to home.
+const FURNISH_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The target process of a pre-copy.
+pub(super) struct Precopy {
+    /// The guest's attributes when the pre-copy started.
+    spawn: Spawn,
+    seekable: Vec<u32>,
+    /// First descriptor number reserved for mapped files and the channel.
+    first: u32,
+    /// The session's end of the socket on which the process receives descriptors. `number` is the process's
+    /// end.
+    channel: OwnedFd,
+    number: u32,
+}
+
+/// Creates the pre-copy target process and its mappings, ready to receive pages.
+pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy), Refusal> {
+    let doors = &moves.doors;
+    let MovedGuest {
+        mut spawn,
+        mapped,
+        image,
+        ..
+    } = guest;
+    let pid = spawn.pid;
+    let image = arrival::decode(&image, mapped.len())?;
+    spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
+    let writable = sharing::writable(&mapped);
+    if mapped.iter().any(|file| matches!(file, Inherited::Handle { .. })) {
+        return Err(Refusal::new("it has mapped a descriptor from home"));
+    }
+    let open = std::mem::take(&mut spawn.descriptors);
+    let seekable: Vec<u32> = open.iter().map(|descriptor| descriptor.number).collect();
+    // A guest rarely has descriptors above its `RLIMIT_NOFILE`.
+    let limit = spawn
+        .limits
+        .get(libc::RLIMIT_NOFILE as usize)
+        .map_or(0, |limit| limit.0);
+    let first = limit.clamp(3, FIRST_MAX) as u32;
+    let mut files = Vec::with_capacity(image.files.len());
+    let mut mapped = mapped.into_iter();
+    let mut number = first;
+    for file in &image.files {
+        match (!file.memory).then(|| mapped.next()).flatten() {
+            Some(object) => {
+                files.push(number as i32);
+                spawn.descriptors.push(Descriptor { number, object });
+                number += 1;
+            }
+            None => files.push(-1),
+        }
+    }
+    let object = Inherited::Channel;
+    spawn.descriptors.push(Descriptor { number, object });
+    let (ours, its) = UnixStream::pair()?;
+    let prepared = Prepared {
+        spawn: spawn.clone(),
+        seekable: seekable.clone(),
+        channel: its.into(),
+    };
+    arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))?;
+    sharing::note_writable(doors, pid, &writable);
+    let restore = doors
+        .tracer
+        .run(move |tracer| tracer.begin_restore(pid, image, (&files, &[])))?;
+    let precopy = Precopy {
+        spawn,
+        seekable,
+        first,
+        channel: ours.into(),
+        number,
+    };
+    Ok((restore.map_err(Refusal::new)?, precopy))
+}
+
+impl Precopy {
+    /// Applies the guest's final state, except for the remaining pages. After an error the process is
+    /// unusable.
+    pub(super) fn renew(
+        self,
+        moves: &Moves,
+        guest: MovedGuest,
+        restore: Restore,
+    ) -> Result<Restore, Refusal> {
+        let doors = &moves.doors;
+        let MovedGuest {
+            spawn,
+            closed_on_execve,
+            mapped,
+            sharers: _,
+            locked,
+            of_children,
+            death_signal,
+            mailboxes,
+            image,
+        } = guest;
+        let pid = spawn.pid;
+        self.refuse_changes(&spawn)?;
+        let image = arrival::decode(&image, mapped.len())?;
+        let writable = sharing::writable(&mapped);
+        // Files mapped since the pre-copy started are opened along with the guest's descriptors.
+        let mut descriptors = spawn.descriptors;
+        let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
+        let mut number = highest.map_or(3, |number| number.saturating_add(1).max(3));
+        let mut mapped = mapped.into_iter();
+        let mut files = Vec::with_capacity(image.files.len());
+        for file in &image.files {
+            let object = (!file.memory).then(|| mapped.next()).flatten();
+            files.push(match (restore.descriptor_of(file), object) {
+                (Some(known), _) => known,
+                (None, Some(object)) => {
+                    descriptors.push(Descriptor { number, object });
+                    number += 1;
+                    number as i32 - 1
+                }
+                (None, None) => -1,
+            });
+        }
+        if number > self.first {
+            return Err(Refusal::new("it has many more files open than before"));
+        }
+        let renewal = Renewal {
+            channel: self.number,
+            unused: (0..number)
+                .filter(|number| !descriptors.iter().any(|descriptor| descriptor.number == *number))
+                .collect(),
+            count: number,
+            closed_on_execve,
+            umask: spawn.umask,
+            files,
+        };
+        arrival::note(doors, pid, (of_children, death_signal));
+        let (answer, sent) = channel();
+        let furnishing = Furnishing {
+            descriptors,
+            channel: self.channel,
+            answer,
+        };
+        // The spawner lives as long as the session.
+        let _ = moves.spawner.send(Task::Furnish(furnishing));
+        sent.recv_timeout(FURNISH_TIME_MAX)
+            .map_err(|_| Refusal::new("timed out reopening its files"))?
+            .map_err(|error| Refusal::new(error.to_string()))?;
+        sharing::note_writable(doors, pid, &writable);
+        let renewed = doors
+            .tracer
+            .run(move |tracer| tracer.renew(pid, restore, image, &renewal))?;
+        arrival::note_locks(doors, pid, &locked);
+        circuits::migration::arrive(doors, pid, mailboxes);
+        renewed.map_err(Refusal::new)
+    }
+
+    /// Fails if the guest has changed an attribute that was fixed when the target process was created.
+    fn refuse_changes(&self, now: &Spawn) -> Result<(), Refusal> {
+        let then = &self.spawn;
+        let changed = |what: &str| Err(Refusal::new(format!("it has changed {what} meanwhile")));
+        if now.directory != then.directory {
+            return changed("its working directory");
+        }
+        if now
+            .descriptors
+            .iter()
+            .any(|open| matches!(open.object, Inherited::Memory(_)))
+        {
+            return changed("its shared memory");
+        }
+        if now.ids != then.ids {
+            return changed("its ids");
+        }
+        if now.devices != then.devices {
+            return changed("its program");
+        }
+        if now.limits != then.limits {
+            return changed("its limits");
+        }
+        let seekable = |descriptor: &Descriptor| {
+            matches!(descriptor.object, Inherited::Handle { stream: false, .. })
+                && !self.seekable.contains(&descriptor.number)
+        };
+        match now.descriptors.iter().any(seekable) {
+            true => changed("files whose offset home keeps"),
+            false => Ok(()),
+        }
+    }
+}

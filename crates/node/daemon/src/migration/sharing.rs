@@ -1,0 +1,186 @@
+//! Shared memory of guests that leave or arrive; see `afield_sharing`.
+
+use std::collections::HashMap;
+
+use afield_guests::{Guests, descriptors};
+use afield_image::sys::{memory, ptrace};
+use afield_image::{Image, MappedFile, Pages};
+use afield_intercept::Doors;
+use afield_link::migration::Refusal;
+use afield_link::sharing::{ObjectId, SharedDescriptors, Sharers};
+use afield_link::wire::{Descriptor, Inherited};
+use afield_mount::fs::{HANDLE, mapped};
+use afield_sharing::{OpenFile, Process, Survey, may_share};
+
+use super::Moves;
+use super::common::{descriptors_of, node_of};
+
+/// Whether a guest can be a member of a group. A debugger's `vfork` child leaves with a copy of its memory, only to execute a program.
+fn takes_part(guests: &Guests, pid: u32) -> bool {
+    let register = guests.lock();
+    register
+        .process(pid)
+        .is_some_and(|process| process.executed && !process.has_left && !process.takes_copy)
+}
+
+fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
+    let leaders = guests
+        .leaders()
+        .into_iter()
+        .filter(|(pid, _)| takes_part(guests, *pid));
+    let all: Vec<_> = leaders
+        .map(|(pid, tid)| Process {
+            pid,
+            tid,
+            may_join: true,
+        })
+        .collect();
+    Survey::take(&all, seeds)
+}
+
+/// The group of these guests.
+pub fn sharers(guests: &Guests, seeds: &[u32]) -> Sharers {
+    let survey = survey(guests, seeds);
+    let posix = survey.objects().into_iter().filter(|object| object.is_posix());
+    Sharers {
+        pids: survey.members(),
+        posix_objects: posix.map(|object| (object.path.clone(), object.id.1)).collect(),
+    }
+}
+
+/// Checks that a stopped guest has an address space of its own.
+pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) -> Result<(), Refusal> {
+    let others = guests
+        .leaders()
+        .into_iter()
+        .filter(|(other, _)| takes_part(guests, pid) && takes_part(guests, *other));
+    afield_sharing::check_address_space(leader, others)
+}
+
+/// Whether a departing guest needs [`describe`].
+pub(super) fn is_involved(doors: &Doors, (pid, leader): (u32, i32)) -> bool {
+    takes_part(&doors.mount.guests, pid) && may_share(leader)
+}
+
+fn carried<'a>(doors: &Doors, survey: &'a Survey, pid: u32) -> Vec<&'a OpenFile> {
+    let mut files = survey.carried(pid);
+    // Locks on files are in home's kernel, where the survey does not see them.
+    let is_unlocked = |node| !doors.mount.files.home.may_be_locked(node);
+    files.retain(|file| {
+        file.object.is_memory || node_of(doors, file.tid, file.number).is_some_and(is_unlocked)
+    });
+    files
+}
+
+/// The descriptors that a departure leaves to [`describe`].
+pub(super) fn deferred(doors: &Doors, (pid, leader): (u32, i32)) -> Vec<u32> {
+    if !is_involved(doors, (pid, leader)) {
+        return Vec::new();
+    }
+    let survey = survey(&doors.mount.guests, &[pid]);
+    carried(doors, &survey, pid)
+        .iter()
+        .map(|file| file.number)
+        .collect()
+}
+
+/// Completes a departure once the whole group (`order`) is stopped. `given` are the descriptors that are described already.
+pub(super) fn describe(
+    doors: &Doors,
+    (pid, order): (u32, &[u32]),
+    (image, given): (&Image, &[u32]),
+    pages: &mut Pages,
+) -> Result<SharedDescriptors, Refusal> {
+    let leader = doors.mount.guests.leader_of(pid).ok_or("it has ended")?;
+    let survey = survey(&doors.mount.guests, &[pid]);
+    let files = carried(doors, &survey, pid);
+    let missing = descriptors_of(leader)
+        .map(|(number, _)| number)
+        .filter(|number| !given.contains(number));
+    let changed = || Refusal::temporary("its shared memory changed while its group was being stopped");
+    if !missing.eq(files.iter().map(|file| file.number))
+        || !survey.members().iter().all(|pid| order.contains(pid))
+    {
+        return Err(changed());
+    }
+    survey.assign_pages((pid, order), image, pages);
+    survey.describe((pid, order), &files, |file| {
+        Ok((
+            node_of(doors, file.tid, file.number).ok_or_else(changed)?,
+            Vec::new(),
+        ))
+    })
+}
+
+/// How the target opens a mapped file: by its path, or by its handle if it was mapped through a descriptor from home.
+pub(super) fn mapped_file(doors: &Doors, file: &MappedFile) -> Inherited {
+    let flags = match file.writable {
+        true => libc::O_RDWR as u32,
+        false => libc::O_RDONLY as u32,
+    };
+    let open = descriptors::Descriptor {
+        flags: flags.into(),
+        ..Default::default()
+    };
+    let handle =
+        (file.inode & HANDLE != 0).then(|| doors.mount.files.handles.give(file.inode & !HANDLE, &open));
+    handle.flatten().unwrap_or_else(|| Inherited::File {
+        node: 0,
+        path: file.path.clone(),
+        inode: file.inode,
+        flags,
+        offset: 0,
+    })
+}
+
+/// The files that an arriving guest maps writable: `None` for those in home's tree, and each handle.
+pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
+    let writes = |flags: u32| flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
+    let files = mapped.iter().filter_map(|file| match *file {
+        Inherited::File { flags, .. } if writes(flags) => Some(None),
+        Inherited::Handle { flags, handle, .. } if writes(flags) => Some(Some(handle)),
+        _ => None,
+    });
+    let mut files: Vec<_> = files.collect();
+    files.dedup();
+    files
+}
+
+/// Starts write-back for the result of [`writable`], once the files are open.
+pub(super) fn note_writable(doors: &Doors, pid: u32, files: &[Option<u64>]) {
+    for &handle in files {
+        mapped::note(&doors.mount, pid, handle);
+    }
+}
+
+/// Empties the robust futex lists of a copy that is about to be killed. Otherwise the kernel would mark the mutexes that the
+/// surviving process holds as abandoned, and that store would reach mapped files.
+pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
+    let threads = guests.lock().process(pid).map(|process| process.threads.clone());
+    for tid in threads.unwrap_or_default() {
+        if let Ok((head @ 1.., _)) = ptrace::robust_list(tid) {
+            // `struct robust_list_head`: a list that points to itself, and no pending operation. A thread that has ended needs nothing.
+            let _ = memory::write(tid, head, [head, 0, 0].map(u64::to_ne_bytes).as_flattened());
+        }
+    }
+}
+
+/// For each arriving guest, the descriptors under which it has its memfds open.
+pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
+
+impl Moves {
+    /// Points a guest's memfds at those that `earlier` members of its group have created, and records them for later members.
+    pub(super) fn join(&self, (pid, earlier): (u32, &[u32]), descriptors: &mut [Descriptor]) {
+        let arriving = &mut self.lock().arriving;
+        let mut own = HashMap::new();
+        for Descriptor { number, object } in descriptors {
+            if let Inherited::Memory(file) = object {
+                file.origin = earlier
+                    .iter()
+                    .find_map(|pid| Some((*pid, *arriving.get(pid)?.get(&file.id)?)));
+                own.insert(file.id, *number);
+            }
+        }
+        arriving.insert(pid, own);
+    }
+}

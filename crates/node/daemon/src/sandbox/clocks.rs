@@ -1,0 +1,51 @@
+//! The time namespaces of guests.
+//!
+//! Home's monotonic clock stops while home is suspended, and the offsets of a namespace in use cannot
+//! change. So init compares clocks before it creates a guest, and creates a new namespace if they differ.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, RawFd};
+
+use afield_guests::sys::namespaces;
+use afield_image::Clocks;
+
+/// The clocks that future children of this process see.
+#[derive(Debug)]
+pub(super) struct ChildClocks {
+    /// `/proc/self/timens_offsets`, which cannot be opened after a change of user id.
+    file: File,
+    own_offsets: Clocks,
+    child_offsets: Clocks,
+}
+
+impl ChildClocks {
+    pub(super) fn open() -> io::Result<Self> {
+        let own_offsets = Clocks::offsets("self");
+        Ok(Self {
+            file: File::options().write(true).open("/proc/self/timens_offsets")?,
+            own_offsets,
+            child_offsets: own_offsets,
+        })
+    }
+
+    /// Ensures that the clocks read at least `wanted`, and not much more.
+    pub(super) fn align(&mut self, wanted: Clocks) -> io::Result<()> {
+        let offsets = wanted.minus(Clocks::now().minus(self.own_offsets));
+        if self.child_offsets.lag_behind(offsets).is_zero()
+            && offsets.lag_behind(self.child_offsets) <= Clocks::TOLERANCE
+        {
+            return Ok(());
+        }
+        namespaces::unshare(libc::CLONE_NEWTIME)?;
+        self.file.write_all(offsets.to_text().as_bytes())?;
+        self.child_offsets = offsets;
+        Ok(())
+    }
+}
+
+impl AsRawFd for ChildClocks {
+    fn as_raw_fd(&self) -> RawFd {
+        self.file.as_raw_fd()
+    }
+}

@@ -1,0 +1,94 @@
+//! Tears down a sandbox when its session ends, in whatever state.
+//!
+//! Each FUSE connection has two devices. Closing one aborts the requests read from it, and closing the last
+//! aborts the connection. Requests arrive on the session's device. The thread that sends invalidations
+//! ([`Notices`](afield_mount::fs::coherent::notifier::Notices)) can block on such a request, immune even to
+//! `SIGKILL`. It therefore has its own descriptor table, so that the session's device can close without it
+//! and unblock it.
+//!
+//! Requests that are still queued or arrive later (killed guests close their files) would stay unanswered. So
+//! the stage process, which forked init, outlives the session and fails them ([`SessionEnd::watch`]). It uses
+//! nothing in the sandbox, so it cannot block on it.
+
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use afield_abi::fuse::RequestHeader;
+use afield_guests::sys::process::close_all_but;
+use afield_mount::fs::{REQUEST_BYTES, error_reply};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{Errno, ioctl_fionbio, read, retry_on_intr, write};
+use rustix::pipe::{PipeFlags, pipe_with};
+use zerocopy::FromBytes;
+
+use super::{Step, WorldError};
+
+/// Pipes through which the stage process observes the session's teardown.
+#[derive(Debug)]
+pub struct SessionEnd {
+    /// Reaches EOF when the session's descriptors are closed.
+    life: OwnedFd,
+    /// Reaches EOF when the invalidation thread has exited.
+    telling: OwnedFd,
+}
+
+impl SessionEnd {
+    /// Creates the pipes. Also returns their write ends, for the session and for its invalidation thread.
+    pub fn new() -> Result<(Self, OwnedFd, OwnedFd), WorldError> {
+        let (life, lives) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
+        let (telling, tells) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
+        Ok((Self { life, telling }, lives, tells))
+    }
+
+    /// Waits for the session to end, then fails FUSE requests until the invalidation thread exits or all
+    /// connections are closed.
+    ///
+    /// # Errors
+    /// Fails if a system call fails.
+    pub fn watch(&self, mut devices: Vec<OwnedFd>) -> Result<(), Errno> {
+        let own = [self.life.as_raw_fd(), self.telling.as_raw_fd()];
+        let kept = devices.iter().map(AsRawFd::as_raw_fd).chain(own);
+        close_all_but(kept.collect());
+        wait_for(&mut [PollFd::new(&self.life, PollFlags::IN)])?;
+        let mut buffer = vec![0; REQUEST_BYTES];
+        for device in &devices {
+            ioctl_fionbio(device, true)?;
+        }
+        while !devices.is_empty() {
+            let all = [&self.telling].into_iter().chain(&devices);
+            let mut polls: Vec<_> = all.map(|file| PollFd::new(file, PollFlags::IN)).collect();
+            wait_for(&mut polls)?;
+            let mut ready = polls.iter().map(|poll| !poll.revents().is_empty());
+            if ready.next() == Some(true) {
+                return Ok(());
+            }
+            let ready: Vec<bool> = ready.collect();
+            let mut ready = ready.into_iter();
+            devices.retain(|device| {
+                if ready.next() != Some(true) {
+                    return true;
+                }
+                match retry_on_intr(|| read(device, &mut buffer[..])) {
+                    Ok(count) => {
+                        refuse(device, &buffer[..count]);
+                        true
+                    }
+                    // These errors mean that the request was withdrawn; any other, that the connection is
+                    // closed.
+                    Err(error) => matches!(error, Errno::AGAIN | Errno::NOENT),
+                }
+            });
+        }
+        Ok(())
+    }
+}
+
+fn wait_for(polls: &mut [PollFd<'_>]) -> Result<(), Errno> {
+    retry_on_intr(|| poll(polls, None)).map(drop)
+}
+
+fn refuse(device: &OwnedFd, request: &[u8]) {
+    if let Ok((header, _)) = RequestHeader::read_from_prefix(request) {
+        // Ignore errors: some requests take no reply, and others were aborted.
+        let _ = retry_on_intr(|| write(device.as_fd(), &error_reply(header.unique, libc::ECONNABORTED)));
+    }
+}

@@ -1,0 +1,259 @@
+//! Mirrors home's mounts below the sandbox root, so that programs see the same file system boundaries.
+//!
+//! Each file system has its own FUSE connection. The connection's root is synthetic; the mount source is the
+//! entry that [`afield_mount::fs::mount_points`] resolves in it.
+//!
+//! Before any guest exists, up to sixteen threads mount the file systems one nesting level at a time.
+//! Meanwhile the kernel may cache names on unwatched file systems (`/proc`, `/sys`, `/dev`) for a second,
+//! since it walks the same paths repeatedly. File systems whose server may hang are mounted by a separate
+//! process, for which init waits one second.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use afield_guests::sys::clone;
+use afield_guests::sys::inodes::fuse_node_of;
+use afield_guests::sys::process::{self, exit_now};
+use afield_link::wire::{FILE_SYSTEMS_MAX, Hello, MOUNT_POINTS_MAX, MountPoint};
+use afield_mount::fs::mount_points::{MAKER, PLACE_PREFIX};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
+use rustix::io::retry_on_intr;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags};
+
+use super::{Step, WorldError};
+
+/// First kernel version that can expire a FUSE entry without detaching the mounts on it. On older ones,
+/// guests see a single file system.
+const KERNEL_MIN: (u32, u32) = (6, 2);
+
+/// Number of spare FUSE connections, for file systems that home mounts later.
+const SPARE: usize = 4;
+
+/// How long init waits for file systems whose server may hang.
+const PATIENCE: Timespec = Timespec {
+    tv_sec: 1,
+    tv_nsec: 0,
+};
+
+/// Stack size of a mount thread.
+const THREAD_BYTES: usize = 64 << 10;
+
+/// `PATH_MAX`, including the NUL.
+const PATH_BYTES_MAX: usize = 4096;
+
+/// Returns the number of FUSE connections that this home's sandbox needs.
+pub fn connection_count(hello: &Hello) -> usize {
+    if !can_expire(&rustix::system::uname().release().to_string_lossy()) {
+        return 1;
+    }
+    let last = plain(&hello.mounts).map(|point| point.file_system).max();
+    (1 + last.unwrap_or(0) as usize + SPARE).min(FILE_SYSTEMS_MAX)
+}
+
+/// Returns whether this kernel release keeps mounts when their FUSE entries expire.
+fn can_expire(release: &str) -> bool {
+    let mut numbers = release
+        .split(|byte: char| !byte.is_ascii_digit())
+        .map(|number| number.parse().unwrap_or(0));
+    let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    version >= KERNEL_MIN
+}
+
+/// Filters home's mount points to those that are well-formed and within limits.
+fn plain(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
+    let is_plain = |point: &&MountPoint| {
+        point.path.starts_with(b"/")
+            && point.path.len() > 1
+            && point.path.len() < PATH_BYTES_MAX
+            && !point.path.contains(&0)
+            && (point.file_system as usize) < FILE_SYSTEMS_MAX
+    };
+    points.iter().take(MOUNT_POINTS_MAX).filter(is_plain)
+}
+
+/// Splits the mount points into ordinary ones, grouped by nesting depth, and ones that may hang. `count` is
+/// the number of FUSE connections.
+fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&MountPoint>) {
+    let (mut levels, mut later) = (Vec::<Vec<_>>::new(), Vec::new());
+    // The enclosing mounts, each with the level at which its children are mounted.
+    let mut around: Vec<(&MountPoint, usize)> = Vec::new();
+    for point in plain(points).filter(|point| (point.file_system as usize) < count) {
+        around.retain(|(outer, _)| point.path == outer.path || is_below(&point.path, &outer.path));
+        let (system, level) = match around.last() {
+            Some((outer, level)) => (outer.file_system, *level),
+            None => (0, 0),
+        };
+        let may_hang = point.may_hang || around.iter().any(|(outer, _)| outer.may_hang);
+        if system == point.file_system {
+            around.push((point, level));
+            continue;
+        }
+        around.push((point, level + 1));
+        if may_hang {
+            later.push(point);
+            continue;
+        }
+        if levels.len() <= level {
+            levels.resize(level + 1, Vec::new());
+        }
+        levels[level].push(point);
+    }
+    (levels, later)
+}
+
+/// Applies `each` to all items on up to `threads` threads, to overlap round trips to a distant home.
+pub(super) fn for_each<T: Sync>(all: &[T], threads: usize, each: impl Fn(&T) + Sync) {
+    if threads <= 1 {
+        return all.iter().for_each(each);
+    }
+    let each = &each;
+    std::thread::scope(|scope| {
+        for some in all.chunks(all.len().div_ceil(threads).max(1)) {
+            let thread = std::thread::Builder::new().stack_size(THREAD_BYTES);
+            if thread.spawn_scoped(scope, || some.iter().for_each(each)).is_err() {
+                some.iter().for_each(each);
+            }
+        }
+    });
+}
+
+/// Looks up `path` below `root` to warm the kernel's dentry cache briefly.
+pub(super) fn look_ahead(path: &str, root: &OwnedFd) {
+    drop(open_way(root, path.as_bytes()));
+}
+
+/// Opens `path` below `root` with `O_PATH`, without following symlinks.
+fn open_way(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
+    let path = Path::new(std::ffi::OsStr::from_bytes(path));
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+    rustix::fs::openat2(root, path, flags, Mode::empty(), beneath)
+}
+
+/// Creates the missing mounts below `root`. `roots` holds each connection's root (the hidden directory for
+/// the first). A path that cannot be mounted stays accessible, but with its parent's device number. Use
+/// several threads only while the sandbox has no guests.
+pub fn mount_all(
+    points: &[MountPoint],
+    root: &OwnedFd,
+    roots: &[OwnedFd],
+    threads: usize,
+) -> Result<(), WorldError> {
+    let (levels, later) = sorted(points, roots.len());
+    for level in levels {
+        for_each(&level, threads, |point| {
+            // Home may have unmounted it just now.
+            let _ = mount_one(point, root, roots);
+        });
+    }
+    if later.is_empty() {
+        return Ok(());
+    }
+    // A wait for a hung server cannot be interrupted, so use a separate process.
+    let (done, doing) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).step("pipe")?;
+    let Ok(maker) = clone::fork_with(0, libc::SIGCHLD, Some(MAKER)) else {
+        // The pid is taken by a guest, or by an earlier mount process that still hangs.
+        return Ok(());
+    };
+    if maker == 0 {
+        drop(done);
+        for point in later {
+            let _ = mount_one(point, root, roots);
+        }
+        exit_now(0);
+    }
+    drop(doing);
+    let mut polls = [PollFd::new(&done, PollFlags::IN)];
+    if retry_on_intr(|| poll(&mut polls, Some(&PATIENCE))).step("poll")? > 0 {
+        process::wait_for_end(maker);
+    }
+    Ok(())
+}
+
+fn is_below(path: &[u8], outer: &[u8]) -> bool {
+    path.strip_prefix(outer)
+        .is_some_and(|rest| rest.first() == Some(&b'/'))
+}
+
+fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
+    let unexpected = || io::Error::from(io::ErrorKind::InvalidInput);
+    let target = open_way(root, &point.path[1..])?;
+    // The attributes are cached from the lookup, so this sends no request.
+    let look = |file: &OwnedFd| {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        rustix::fs::statx(file, c"", flags, StatxFlags::TYPE)
+    };
+    let device = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor);
+    let found = look(&target)?;
+    let kind = FileType::from_raw_mode(found.stx_mode.into());
+    if !matches!(kind, FileType::Directory | FileType::RegularFile) {
+        return Err(unexpected());
+    }
+    let system = roots.get(point.file_system as usize).ok_or_else(unexpected)?;
+    if device(&look(system)?) == device(&found) {
+        return Ok(());
+    }
+    let (_, node) = fuse_node_of(target.as_fd()).ok_or_else(unexpected)?;
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let source = rustix::fs::openat(system, format!("{PLACE_PREFIX}{node}"), flags, Mode::empty())?;
+    move_onto(source.as_fd(), target.as_fd())
+}
+
+/// Bind-mounts `source` on `target`.
+fn move_onto(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
+    let tree = rustix::mount::open_tree(
+        source,
+        c"",
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH,
+    )?;
+    let empty = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(rustix::mount::move_mount(tree, c"", target, c"", empty)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_in_another_is_mounted_after_it() {
+        let point = |path: &str, file_system, may_hang| MountPoint {
+            path: path.as_bytes().to_vec(),
+            file_system,
+            may_hang,
+            device: 0,
+            id: 0,
+        };
+        let points = [
+            point("/dev", 1, false),
+            point("/dev/pts", 2, false),
+            point("/devices", 3, false),
+            point("/home", 0, false),
+            point("/home/net", 4, true),
+            point("/home/net/in", 5, false),
+            point("/sys", 6, false),
+            point("/sys/fs/cgroup", 7, false),
+            point("/sys/fs/cgroup/cpu", 8, false),
+            point("/sys/fs/cgroup/cpu", 9, false),
+            point("/x", 77, false),
+        ];
+        let (levels, later) = sorted(&points, 20);
+        let systems =
+            |points: &[&MountPoint]| points.iter().map(|point| point.file_system).collect::<Vec<_>>();
+        let levels: Vec<_> = levels.iter().map(|level| systems(level)).collect();
+        assert_eq!(levels, [vec![1, 3, 6], vec![2, 7], vec![8], vec![9]]);
+        assert_eq!(systems(&later), [4, 5]);
+    }
+
+    #[test]
+    fn releases_are_compared_by_number() {
+        assert!(can_expire("6.18.44-x"));
+        assert!(can_expire("6.2"));
+        assert!(can_expire("10.0-rc1"));
+        assert!(!can_expire("6.1.0-32-amd64"));
+        assert!(!can_expire("5.19"));
+        assert!(!can_expire("x"));
+    }
+}

@@ -1,0 +1,389 @@
+//! Setup of a job's first guest, between init's fork and `execve`.
+//!
+//! The process has its own channel to the session. It sends `H` (hello; the kernel attaches its pid) and,
+//! once traced, sets up everything that a program inherits. It then sends `F` with the seccomp listener's
+//! descriptor number and, once the session has taken the listener, calls `execve`, which closes the channel.
+//! On failure it sends `E` and an error.
+//!
+//! A guest that moves here with pre-copy starts with only its mapped files and a channel. [Another
+//! process](furnish) later opens its descriptors in the same way and sends them over that channel.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+
+use afield_abi::filter::{self, FilterOptions};
+use afield_guests::sys::{credentials, namespaces, process, seccomp, sockets};
+use afield_link::open_files;
+use afield_link::recreate::{self, OwnObjects};
+use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError};
+use afield_mount::fs::handles::HIDDEN_PROC;
+use rustix::event::epoll::{self, CreateFlags};
+use rustix::fs::{CWD, Mode, OFlags};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Reports to the session why a guest could not be started.
+pub(super) fn report(answers: &UnixStream, error: &SpawnError) {
+    if let Ok(mut text) = afield_link::wire::encode(error) {
+        text.insert(0, b'E');
+        // Ignore failure: the session is no longer listening.
+        let _ = write_all(answers, &text);
+    }
+}
+
+/// Writes with write(2). Once the filter is installed, socket calls raise notifications that nothing answers
+/// yet.
+fn write_all(channel: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let count = rustix::io::retry_on_intr(|| rustix::io::write(channel, bytes))?;
+        bytes = &bytes[count..];
+    }
+    Ok(())
+}
+
+/// Sets up this process and executes the program, or reports the failure and exits.
+pub(super) fn become_program(
+    spawn: &Spawn,
+    seekable: Vec<u32>,
+    correct_owners: bool,
+    hidden: &OwnedFd,
+    answers: UnixStream,
+) -> ! {
+    // A successful `execve` frees this process's memory and closes `answers`.
+    if let Err(error) = prepare_and_execute(spawn, seekable, correct_owners, hidden, answers) {
+        let (answers, error) = *error;
+        report(&answers, &error);
+    }
+    process::exit_now(127)
+}
+
+type Failure = Box<(UnixStream, SpawnError)>;
+
+fn prepare_and_execute(
+    spawn: &Spawn,
+    seekable: Vec<u32>,
+    correct_owners: bool,
+    hidden: &OwnedFd,
+    answers: UnixStream,
+) -> Result<(), Failure> {
+    let mut answers = match out_of_the_way(answers, &spawn.descriptors) {
+        Ok(answers) => answers,
+        Err(answers) => {
+            return Err(fail(
+                answers,
+                "moving descriptors",
+                &io::Error::from_raw_os_error(libc::EMFILE),
+            ));
+        }
+    };
+    let mut step = String::new();
+    match prepare(spawn, seekable, correct_owners, hidden, &mut answers, &mut step) {
+        Ok(()) => {}
+        Err(error) => return Err(fail(answers, &step, &error)),
+    }
+    let error = match spawn.program.is_empty() {
+        // For a moved guest, execute a placeholder into which its image is restored.
+        true => process::execute_bytes(afield_image::SKELETON),
+        false => process::execute(&spawn.program, &spawn.arguments, &spawn.environment),
+    };
+    Err(fail(answers, "execve", &error))
+}
+
+fn fail(answers: UnixStream, step: &str, error: &io::Error) -> Failure {
+    Box::new((
+        answers,
+        SpawnError {
+            step: step.to_owned(),
+            errno: afield_guests::sys::errno(error),
+        },
+    ))
+}
+
+/// Returns the lowest descriptor number above all of the job's.
+fn first_free(descriptors: &[Descriptor]) -> RawFd {
+    let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
+    highest
+        .map_or(3, |number| number.saturating_add(1).max(3))
+        .min(1 << 20) as RawFd
+}
+
+/// Moves the session channel above the job's descriptor numbers.
+fn out_of_the_way(answers: UnixStream, descriptors: &[Descriptor]) -> Result<UnixStream, UnixStream> {
+    // The job's numbers may exceed the soft limit here. The guest's own limit is set later.
+    let limit = getrlimit(Resource::Nofile);
+    let most = Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    // If the limit is still too low, duplicating the descriptor fails.
+    let _ = setrlimit(Resource::Nofile, most);
+    match rustix::io::fcntl_dupfd_cloexec(&answers, first_free(descriptors)) {
+        Ok(moved) => Ok(moved.into()),
+        Err(_) => Err(answers),
+    }
+}
+
+fn prepare(
+    spawn: &Spawn,
+    seekable: Vec<u32>,
+    correct_owners: bool,
+    hidden: &OwnedFd,
+    answers: &mut UnixStream,
+    step: &mut String,
+) -> io::Result<()> {
+    "hello".clone_into(step);
+    let given = say_and_hear(answers, b"H")?;
+    open_all(&spawn.descriptors, hidden, given, step)?;
+    *step = format!("chdir {}", String::from_utf8_lossy(&spawn.directory));
+    namespaces::change_directory(std::path::Path::new(std::ffi::OsStr::from_bytes(
+        &spawn.directory,
+    )))?;
+    rustix::process::umask(Mode::from_raw_mode(spawn.umask));
+    let mut limit_files = false;
+    for (resource, &(soft, hard)) in spawn.limits.iter().enumerate() {
+        // `RLIMIT_NPROC` is enforced at home, where the deputies are.
+        *step = format!("setrlimit {resource}");
+        match resource as u32 {
+            libc::RLIMIT_NPROC => {}
+            libc::RLIMIT_FSIZE => {
+                limit_files = soft != credentials::UNLIMITED;
+                credentials::set_file_limit(0, soft)?;
+            }
+            resource => credentials::set_limit(resource, soft, hard)?,
+        }
+    }
+    "credentials".clone_into(step);
+    credentials::set_ids_if_changed(spawn.ids)?;
+    process::set_dispositions(spawn.ignored);
+
+    "the system-call filter".clone_into(step);
+    let program = filter::build(&FilterOptions {
+        seekable,
+        correct_owners,
+        limit_files,
+        notify_ipc: spawn.is_spread,
+    });
+    // Set capabilities first: once the filter is installed, such calls are forwarded to home.
+    credentials::keep_guest_capabilities(spawn.ipc_owner)?;
+    credentials::gain_nothing()?;
+    let listener = seccomp::install(&program)?;
+    let mut message = vec![b'F'];
+    message.extend_from_slice(&listener.as_raw_fd().to_le_bytes());
+    say_and_wait(answers, &message)?;
+    drop(listener);
+    process::set_blocked(spawn.blocked)
+}
+
+/// Opens all descriptors and installs them at their numbers. `given` is the channel descriptor that the
+/// session sent, if any.
+fn open_all(
+    descriptors: &[Descriptor],
+    hidden: &OwnedFd,
+    mut given: Option<OwnedFd>,
+    step: &mut String,
+) -> io::Result<()> {
+    let base = first_free(descriptors);
+    let mut opened: Vec<(RawFd, OwnedFd)> = Vec::with_capacity(descriptors.len());
+    let mut handles = HashMap::new();
+    let mut own = OwnObjects::default();
+    let mut memory = afield_sharing::MemoryFiles::default();
+    for descriptor in descriptors {
+        *step = format!("descriptor {}", descriptor.number);
+        if let Inherited::Path { path, .. } | Inherited::File { path, .. } = &descriptor.object {
+            step.extend([" (", &String::from_utf8_lossy(path), ")"]);
+        }
+        let handle = match descriptor.object {
+            Inherited::Handle { handle, .. } => Some(handle),
+            _ => None,
+        };
+        // Descriptors that share an open file at home share one here.
+        let shared = match descriptor.object {
+            Inherited::Same { number } => opened.iter().find(|(other, _)| *other == number as RawFd),
+            _ => handle
+                .and_then(|handle| handles.get(&handle))
+                .and_then(|&index: &usize| opened.get(index)),
+        };
+        let file = match (shared, &descriptor.object) {
+            (Some((_, file)), _) => rustix::io::fcntl_dupfd_cloexec(file, base)?,
+            (None, Inherited::Channel) => {
+                let given = given.take().ok_or(io::ErrorKind::InvalidInput)?;
+                rustix::io::fcntl_dupfd_cloexec(&given, base)?
+            }
+            (None, Inherited::Own { object, end, making }) => {
+                let end = own.take(*object, *end, making)?;
+                rustix::io::fcntl_dupfd_cloexec(&end, base)?
+            }
+            (None, Inherited::Memory(file)) => {
+                rustix::io::fcntl_dupfd_cloexec(memory.open(file, (hidden.as_fd(), HIDDEN_PROC))?, base)?
+            }
+            (None, _) => open(descriptor, hidden, base)?,
+        };
+        if let Some(handle) = handle {
+            handles.entry(handle).or_insert(opened.len());
+        }
+        opened.push((descriptor.number as RawFd, file));
+    }
+    // Close the pipe and socket ends that the guest does not hold.
+    drop((own, memory));
+    "descriptors".clone_into(step);
+    // Nothing that owns a descriptor below `base` is used from here on.
+    process::close_range(0, base as u32 - 1)?;
+    for (number, descriptor) in &opened {
+        process::place(descriptor, *number)?;
+    }
+    drop(opened);
+    watch(descriptors)
+}
+
+/// Opens a guest's descriptors and sends them to its pre-copy target process, over a channel received from
+/// the session, or reports the failure. Each descriptor's position in the sequence is its number; gaps are
+/// filled with placeholders.
+pub(super) fn furnish(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
+    let mut step = "moving descriptors".to_owned();
+    match out_of_the_way(answers, descriptors) {
+        Ok(answers) => {
+            if let Err(error) = open_and_send(descriptors, hidden, &answers, &mut step) {
+                report(
+                    &answers,
+                    &SpawnError {
+                        step,
+                        errno: afield_guests::sys::errno(&error),
+                    },
+                );
+            }
+        }
+        Err(answers) => report(
+            &answers,
+            &SpawnError {
+                step,
+                errno: libc::EMFILE,
+            },
+        ),
+    }
+    process::exit_now(0)
+}
+
+fn open_and_send(
+    descriptors: &[Descriptor],
+    hidden: &OwnedFd,
+    answers: &UnixStream,
+    step: &mut String,
+) -> io::Result<()> {
+    "hello".clone_into(step);
+    let base = first_free(descriptors);
+    let channel = say_and_hear(answers, b"H")?.ok_or(io::ErrorKind::InvalidInput)?;
+    let above = rustix::io::fcntl_dupfd_cloexec(&channel, base)?;
+    drop(channel);
+    open_all(descriptors, hidden, None, step)?;
+    "sending descriptors".clone_into(step);
+    let there: HashSet<u32> = descriptors.iter().map(|descriptor| descriptor.number).collect();
+    let numbers = (0..base as u32).map(|number| match there.contains(&number) {
+        true => process::borrow(number),
+        false => above.as_fd(),
+    });
+    let numbers: Vec<BorrowedFd<'_>> = numbers.collect();
+    for some in numbers.chunks(sockets::PASSED_MAX) {
+        sockets::send_many(above.as_fd(), some)?;
+    }
+    write_all(answers, b"D")
+}
+
+/// Restores the interest lists of `epoll` instances, once all descriptors are installed.
+fn watch(descriptors: &[Descriptor]) -> io::Result<()> {
+    for descriptor in descriptors {
+        let Inherited::Watches { watched, .. } = &descriptor.object else {
+            continue;
+        };
+        open_files::register(process::borrow(descriptor.number), watched, process::borrow)?;
+    }
+    Ok(())
+}
+
+fn say_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
+    write_all(answers, message)?;
+    match rustix::io::retry_on_intr(|| rustix::io::read(answers, &mut [0]))? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Sends `message` to the session, waits for the reply and returns its attached descriptor, if any.
+fn say_and_hear(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
+    write_all(answers, message)?;
+    let received = sockets::receive_with(answers, &mut [0])?;
+    match received.count {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(received.descriptor),
+    }
+}
+
+fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<OwnedFd> {
+    const KEPT: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK) as u32;
+    let opened = match &descriptor.object {
+        Inherited::Handle {
+            handle,
+            flags,
+            stream,
+            offset,
+            ..
+        } => {
+            let flags = OFlags::from_bits_retain(flags & KEPT) | OFlags::CLOEXEC;
+            let opened = rustix::fs::openat(hidden, handle.to_string(), flags, Mode::empty())?;
+            if !stream {
+                rustix::fs::seek(&opened, rustix::fs::SeekFrom::Start((*offset).max(0) as u64))?;
+            }
+            opened
+        }
+        Inherited::Device { name, flags } => {
+            if !super::mounts::OWN_DEVICES.contains(&name.as_str()) {
+                return Err(io::ErrorKind::InvalidInput.into());
+            }
+            let flags = OFlags::from_bits_retain(flags & KEPT) | OFlags::CLOEXEC;
+            rustix::fs::openat(CWD, format!("/dev/{name}"), flags, Mode::empty())?
+        }
+        Inherited::Path { path, flags, offset } => {
+            let kept = KEPT | (libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW) as u32;
+            let flags = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC;
+            let opened = rustix::fs::openat(CWD, path.as_slice(), flags, Mode::empty())?;
+            if *offset > 0 {
+                rustix::fs::seek(&opened, rustix::fs::SeekFrom::Start(*offset as u64))?;
+            }
+            opened
+        }
+        Inherited::File {
+            path,
+            inode,
+            flags,
+            offset,
+            ..
+        } => {
+            let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
+            let how = OFlags::from_bits_retain(flags & (kept | libc::O_NOFOLLOW as u32)) | OFlags::CLOEXEC;
+            let opened = rustix::fs::openat(CWD, path.as_slice(), how, Mode::empty())?;
+            recreate::set_hints(&opened, *flags);
+            if rustix::fs::fstat(&opened)?.st_ino != *inode {
+                return Err(io::Error::from_raw_os_error(libc::ESTALE));
+            }
+            if *offset > 0 {
+                rustix::fs::seek(&opened, rustix::fs::SeekFrom::Start(*offset as u64))?;
+            }
+            opened
+        }
+        Inherited::Proc => {
+            rustix::fs::openat(hidden, HIDDEN_PROC, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
+        }
+        Inherited::Watches { flags, .. } => {
+            let epoll = epoll::create(CreateFlags::CLOEXEC)?;
+            recreate::set_flags(&epoll, *flags)?;
+            epoll
+        }
+        Inherited::Borrowed { pid, number } => afield_sharing::borrow(*pid, *number)?,
+        // `open_all` handles these; `Same` must refer to a descriptor opened earlier.
+        Inherited::Same { .. } | Inherited::Own { .. } | Inherited::Channel | Inherited::Memory(_) => {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+    };
+    Ok(rustix::io::fcntl_dupfd_cloexec(&opened, base)?)
+}

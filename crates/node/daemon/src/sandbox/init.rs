@@ -1,0 +1,270 @@
+//! The sandbox's init process: creates the mounts, forks each job's first guest and reaps guests.
+
+use std::io::{Read, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use afield_guests::sys::process::{self, exit_now};
+use afield_guests::sys::{clone, namespaces, signals, sockets};
+use afield_image::Clocks;
+use afield_intercept::installer::Helper;
+use afield_intercept::{queue_access, segments};
+use afield_link::wire::{Hello, SpawnError};
+use afield_mount::fs::revalidator;
+use rustix::event::{PollFd, PollFlags};
+use rustix::process::{Pid, WaitId, WaitIdOptions};
+
+use super::clocks::ChildClocks;
+use super::ending::SessionEnd;
+use super::mounts::{self, Places};
+use super::{
+    Command, GuestCommand, Ids, Step, WorldError, become_home_user, filesystems, guest, write_failure,
+};
+
+/// The two devices of a FUSE connection: the session's, and the one that is mounted.
+struct Device {
+    serving: OwnedFd,
+    mounted: OwnedFd,
+}
+
+/// Body of the stage process: creates init in the remaining namespaces, then waits to clean up after the
+/// session.
+pub(super) fn stage(
+    hello: &Hello,
+    session: u32,
+    channel: UnixStream,
+    session_end: SessionEnd,
+) -> Result<(), WorldError> {
+    match enter(hello, session, &channel) {
+        Ok(devices) => {
+            drop(channel);
+            // The name is only informational.
+            let _ = rustix::thread::set_name(c"afield-stage");
+            let _ = session_end.watch(devices);
+            Ok(())
+        }
+        Err(error) => {
+            write_failure(&channel, &error);
+            Err(error)
+        }
+    }
+}
+
+/// Opens the FUSE devices, sets the clocks and forks init. Returns the devices that init mounts.
+fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, WorldError> {
+    // The session writes the id maps first.
+    let mut go = [0; 1];
+    channel.read_exact(&mut go).map_err(|_| WorldError::Died)?;
+    let ids = if go[0] == 1 { Ids::Range } else { Ids::Single };
+    // The device must be opened in the user namespace that mounts it, and before the IDs change: on a node
+    // run as root, /dev/fuse may be accessible only to root.
+    let device = || -> Result<OwnedFd, WorldError> {
+        Ok(std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open("/dev/fuse")
+            .step("open /dev/fuse")?
+            .into())
+    };
+    let mut devices = Vec::new();
+    for _ in 0..filesystems::connection_count(hello) {
+        devices.push(Device {
+            serving: device()?,
+            mounted: device()?,
+        });
+    }
+    let at_home = Clocks([hello.monotonic_ns as i64, hello.boottime_ns as i64]);
+    ChildClocks::open()
+        .and_then(|mut clocks| clocks.align(at_home))
+        .step("a new time namespace")?;
+    let namespaces =
+        libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
+    let init = clone::fork_with((namespaces | libc::CLONE_PARENT) as u64, 0, None)
+        .step("clone into mount, pid, net, ipc and uts namespaces")?;
+    if init == 0 {
+        if let Err(error) = inhabit(hello, session, ids, devices, channel) {
+            write_failure(channel, &error);
+        }
+        exit_now(1);
+    }
+    Ok(devices.into_iter().map(|device| device.mounted).collect())
+}
+
+/// Body of the init process. Returns when the session is gone, or on error.
+fn inhabit(
+    hello: &Hello,
+    session: u32,
+    ids: Ids,
+    devices: Vec<Device>,
+    mut channel: &UnixStream,
+) -> Result<(), WorldError> {
+    namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
+    // The parent is outside our pid namespace, so its pid reads as 0. If the session died before the line
+    // above, the channel is closed and our first read ends this process.
+    let _ = session;
+    namespaces::set_names(&hello.uname[1], &hello.uname[5]).step("sethostname")?;
+    let numbers = segments::open();
+    let clocks = ChildClocks::open().step("timens_offsets")?;
+    let queues = queue_access::open_directory();
+    become_home_user(hello, ids)?;
+    mounts::prepare(
+        devices.iter().map(|device| &device.mounted),
+        (hello.uid, hello.gid),
+    )?;
+    for Device { serving, mounted } in devices {
+        namespaces::join_connection(serving.as_fd(), mounted.as_fd()).step("FUSE_DEV_IOC_CLONE")?;
+        sockets::send_with(channel, b"I", serving.as_fd()).step("handshake with the session")?;
+        sockets::send_with(channel, b"N", mounted.as_fd()).step("handshake with the session")?;
+    }
+    for optional in [numbers, queues] {
+        match optional {
+            Ok(descriptor) => sockets::send_with(channel, b"S", descriptor.as_fd()),
+            Err(_) => channel.write_all(b"S"),
+        }
+        .step("handshake with the session")?;
+    }
+    // Changing IDs cleared the parent-death signal. (Guests cannot inspect init or its children before
+    // `execve`, which have capabilities that guests lack.)
+    namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
+    let places = mounts::complete(hello)?;
+    process::close_all_but(
+        places
+            .numbers()
+            .chain([channel.as_raw_fd(), clocks.as_raw_fd()])
+            .collect(),
+    );
+    channel.write_all(b"R").step("report to the session")?;
+    places.report(channel)?;
+    serve(channel, &places, clocks)
+}
+
+/// Executes the session's commands and reaps children until the session is gone.
+fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> Result<(), WorldError> {
+    let children = signals::child_descriptor().step("signalfd")?;
+    let mut helper: Option<Helper> = None;
+    // The session starts one guest at a time.
+    let mut late: Option<Late> = None;
+    let mut looker = None;
+    loop {
+        let mut polls = vec![
+            PollFd::new(channel, PollFlags::IN),
+            PollFd::new(&children, PollFlags::IN),
+        ];
+        if let Some(helper) = &helper {
+            polls.push(PollFd::new(helper, PollFlags::IN));
+        }
+        rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, None)).step("poll")?;
+        let (command, child) = (!polls[0].revents().is_empty(), !polls[1].revents().is_empty());
+        let wish = polls.get(2).is_some_and(|poll| !poll.revents().is_empty());
+        drop(polls);
+        if wish && let Some(helper) = &mut helper {
+            helper
+                .serve(&places.hidden, &places.roots)
+                .step("installing descriptors")?;
+        }
+        if child {
+            let mut drain = [0; 1024];
+            // Drain the non-blocking signalfd; the contents are not needed.
+            let _ = rustix::io::read(&children, &mut drain);
+        }
+        // The tracer has already seen these guests exit; init only reaps them.
+        while let Some(ended) = process::reap_one() {
+            if Some(ended) == looker {
+                // Without the revalidation helper, file sizes would go stale, so end the sandbox.
+                return Ok(());
+            }
+        }
+        if let Some(Late { guest, answers }) = late.take() {
+            late = make_guest(guest, &places.hidden, answers);
+        }
+        if !command {
+            continue;
+        }
+        let mut length = [0; 4];
+        let received = sockets::receive_with(channel, &mut length).step("command")?;
+        if received.count == 0 {
+            return Ok(());
+        }
+        channel
+            .read_exact(&mut length[received.count..])
+            .step("command")?;
+        let mut message = vec![0; u32::from_le_bytes(length) as usize];
+        channel.read_exact(&mut message).step("command")?;
+        let Some(answers) = received.descriptor.map(UnixStream::from) else {
+            continue;
+        };
+        match afield_link::wire::decode::<Command>(&message) {
+            Ok(Command::Spawn(guest)) => match clocks.align(Clocks(guest.spawn.clocks_ns)) {
+                Ok(()) => late = make_guest(guest, &places.hidden, answers),
+                Err(error) => guest::report(
+                    &answers,
+                    &SpawnError {
+                        step: "a new time namespace".to_owned(),
+                        errno: afield_guests::sys::errno(&error),
+                    },
+                ),
+            },
+            Ok(Command::Furnish(descriptors)) => match clone::fork_with(0, libc::SIGCHLD, None) {
+                Ok(0) => guest::furnish(&descriptors, &places.hidden, answers),
+                Ok(_) => {}
+                Err(error) => guest::report(
+                    &answers,
+                    &SpawnError {
+                        step: "clone3".to_owned(),
+                        errno: afield_guests::sys::errno(&error),
+                    },
+                ),
+            },
+            Ok(Command::Look) => {
+                let started = revalidator::start(answers.into(), &places.roots);
+                looker = Some(started.step("start of the revalidation helper")?);
+            }
+            Ok(Command::Help) => helper = Some(Helper::new(answers)),
+            Ok(Command::Mount(points)) => places.mount(&points, &answers)?,
+            Err(error) => guest::report(
+                &answers,
+                &SpawnError {
+                    step: format!("reading the command: {error}"),
+                    errno: libc::EPROTO,
+                },
+            ),
+        }
+    }
+}
+
+/// A guest whose start is deferred until an exiting guest frees its pid.
+struct Late {
+    guest: Box<GuestCommand>,
+    answers: UnixStream,
+}
+
+/// Forks a guest, or defers it if an earlier guest with its pid has not been reaped. That happens when a
+/// process at home retries after a failed `execve`, or when home reuses a killed process's pid.
+fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<Late> {
+    let pid = guest.spawn.pid;
+    match clone::fork_with(0, libc::SIGCHLD, Some(pid)) {
+        Ok(0) => {
+            let GuestCommand {
+                spawn,
+                seekable,
+                correct_owners,
+            } = *guest;
+            guest::become_program(&spawn, seekable, correct_owners, hidden, answers)
+        }
+        Ok(_) => None,
+        Err(error) if error.raw_os_error() == Some(libc::EEXIST) && is_child(pid) => {
+            Some(Late { guest, answers })
+        }
+        Err(error) => {
+            let error = SpawnError::at_clone(pid, afield_guests::sys::errno(&error));
+            guest::report(&answers, &error);
+            None
+        }
+    }
+}
+
+/// Returns whether `pid` belongs to a child of init, as opposed to another guest's thread.
+fn is_child(pid: u32) -> bool {
+    let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), look).is_ok())
+}

@@ -1,0 +1,378 @@
+//! The sandbox of one session, created from outside and managed from inside by [`init`].
+//!
+//! Creation takes two steps, because a time namespace applies only to children. A *stage* process enters the
+//! user namespace, sets up the clocks and FUSE devices, and forks init as a child of the session (not of the
+//! stage), so that init dies with the session.
+//!
+//! Guests hold ambient capabilities in their user namespace, to choose pids and to bypass the node's file
+//! permission checks, which home performs. `SECBIT_NOROOT` and `SECBIT_NO_SETUID_FIXUP` are locked, so IDs
+//! and capabilities are independent. Init, and its children before `execve`, hold more capabilities, so
+//! guests cannot inspect them.
+//!
+//! A node run as root maps a shifted ID range, so that no guest ID is the node's root. An unprivileged node
+//! maps its user's subordinate IDs (`subordinate`), or else a single user and group.
+
+mod clocks;
+pub mod ending;
+mod filesystems;
+mod guest;
+pub mod init;
+pub mod mounts;
+mod subordinate;
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use afield_guests::sys::{clone, credentials, process, sockets};
+use afield_intercept::segments::Segments;
+use afield_link::wire::{Descriptor, Hello, MountPoint, Spawn};
+use afield_mount::fs::coherent::notifier::Notices;
+use afield_mount::fs::mount_points::Made;
+pub use afield_mount::fs::owners::Ids;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use self::ending::SessionEnd;
+use crate::obstacles;
+
+/// Start and length of the host ID range that sandboxes use when the node runs as root. It avoids accounts,
+/// common container ranges and the overflow ID.
+const SHIFTED_IDS: (u32, u32) = (0x8000_0000, 0x7fff_ffff);
+
+/// An error while creating the sandbox.
+#[derive(Debug, Error)]
+pub enum WorldError {
+    /// A setup step failed.
+    #[error(
+        "{step}: {}",
+        afield_link::wire::plain_error(afield_guests::sys::errno(source))
+    )]
+    Step {
+        /// Description of the failed step.
+        step: String,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// The stage or init process died without reporting an error.
+    #[error("the sandbox's init died while it was being set up")]
+    Died,
+}
+
+impl WorldError {
+    /// Adds the settings that can explain a step that was denied. Runs in the session, outside the sandbox.
+    fn with_advice(self) -> Self {
+        use libc::{EACCES, EINVAL, ENODEV, ENOENT, ENOSPC, ENOSYS, ENXIO, EPERM};
+        let Self::Step { mut step, source } = self else {
+            return self;
+        };
+        if [EPERM, EACCES, ENOSYS, ENOENT, ENODEV, ENXIO, ENOSPC, EINVAL]
+            .contains(&afield_guests::sys::errno(&source))
+        {
+            let advice: Vec<String> = obstacles::find().into_iter().map(|found| found.advice).collect();
+            step = match advice.is_empty() {
+                true => format!("{step} (`afield doctor` on the node says more)"),
+                false => format!("{step} ({})", advice.join("; ")),
+            };
+        }
+        Self::Step { step, source }
+    }
+}
+
+pub(crate) trait Step<T> {
+    /// Labels an error with the step that failed.
+    fn step(self, step: impl Into<String>) -> Result<T, WorldError>;
+}
+
+impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
+    fn step(self, step: impl Into<String>) -> Result<T, WorldError> {
+        self.map_err(|source| WorldError::Step {
+            step: step.into(),
+            source: source.into(),
+        })
+    }
+}
+
+/// A sandbox that can run guests once its FUSE devices are served.
+#[derive(Debug)]
+pub struct World {
+    /// The FUSE devices for requests and replies, one per connection, root file system first.
+    pub devices: Vec<OwnedFd>,
+    /// Descriptors for sending cache invalidations to the kernel.
+    pub notices: Option<Notices>,
+    /// Chooses the IDs of the sandbox's System V shared memory segments.
+    pub segments: Option<Segments>,
+    /// The directory of POSIX message queues.
+    pub queues: Option<OwnedFd>,
+    /// A pipe whose closing tells the stage process that the session has ended.
+    _life: OwnedFd,
+    /// The revalidation helper's end of its socket, until the helper is started.
+    looker: Option<UnixStream>,
+    /// Command socket to init.
+    pub commands: UnixStream,
+    /// Pid of init in the session's pid namespace.
+    pub init: u32,
+    /// The ID mapping, which determines how file owners appear.
+    pub ids: Ids,
+}
+
+impl World {
+    /// Creates the sandbox. The calling process must be single-threaded, and that thread must live as long as
+    /// the session.
+    ///
+    /// Returns when init is about to mount; from then on the FUSE devices must be served.
+    /// [`World::wait_until_mounted`] reports whether mounting succeeded.
+    pub fn create(hello: &Hello) -> Result<Self, WorldError> {
+        Self::start_init(hello).map_err(WorldError::with_advice)
+    }
+
+    fn start_init(hello: &Hello) -> Result<Self, WorldError> {
+        let session = std::process::id();
+        let (ours, theirs) = UnixStream::pair().step("socketpair")?;
+        sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
+        let (session_end, life, telling) = SessionEnd::new()?;
+        let stage = clone::fork_with(libc::CLONE_NEWUSER as u64, libc::SIGCHLD, None)
+            .step("clone into a user namespace")?;
+        if stage == 0 {
+            drop((ours, life, telling));
+            let code = match init::stage(hello, session, theirs, session_end) {
+                Ok(()) => 0,
+                Err(_) => 1,
+            };
+            process::exit_now(code);
+        }
+        drop((theirs, session_end));
+        let ids = map_ids(stage, hello)?;
+        let mut commands = ours;
+        commands
+            .write_all(&[u8::from(ids == Ids::Range)])
+            .step("start of the stage")?;
+        let mut buffer = [0; 1];
+        let received = sockets::receive_with(&commands, &mut buffer).step("handshake with init")?;
+        let outcome = match (received.count, received.descriptor, received.sender) {
+            (1, Some(device), Some(init)) if buffer[0] == b'I' => Ok((device, init)),
+            (1, ..) if buffer[0] == b'E' => Err(read_failure(&mut commands)),
+            _ => Err(WorldError::Died),
+        };
+        // Init is our child through CLONE_PARENT. The stage process now waits for our exit, or has exited.
+        let (device, init) = match outcome {
+            Ok(world) => world,
+            Err(error) => {
+                drop((life, telling));
+                process::wait_for_end(stage);
+                return Err(error);
+            }
+        };
+        let mut devices = vec![device];
+        let (looker, theirs) = UnixStream::pair().step("socketpair")?;
+        let mut notices = Notices {
+            devices: Vec::new(),
+            telling,
+            looker: looker.into(),
+        };
+        for more in 1..2 * filesystems::connection_count(hello) {
+            let expected = if more % 2 == 0 { b'I' } else { b'N' };
+            let received = sockets::receive_with(&commands, &mut buffer).step("handshake with init")?;
+            match (received.count, received.descriptor) {
+                (1, Some(device)) if buffer[0] == expected && expected == b'I' => devices.push(device),
+                (1, Some(device)) if buffer[0] == expected => notices.devices.push(device),
+                (1, _) if buffer[0] == b'E' => return Err(read_failure(&mut commands)),
+                _ => return Err(WorldError::Died),
+            }
+        }
+        let mut receive_optional = || {
+            let received = sockets::receive_with(&commands, &mut buffer).step("handshake with init")?;
+            match (received.count, buffer[0]) {
+                (1, b'S') => Ok(received.descriptor),
+                (1, b'E') => Err(read_failure(&mut commands)),
+                _ => Err(WorldError::Died),
+            }
+        };
+        let segments = Segments::new(receive_optional()?);
+        let queues = receive_optional()?;
+        Ok(Self {
+            devices,
+            notices: Some(notices),
+            segments: Some(segments),
+            queues,
+            _life: life,
+            looker: Some(theirs),
+            commands,
+            init: init as u32,
+            ids,
+        })
+    }
+
+    /// Waits until init has mounted everything. The FUSE server must be running.
+    pub fn wait_until_mounted(&mut self) -> Result<Made, WorldError> {
+        let mut tag = [0; 1];
+        self.commands.read_exact(&mut tag).map_err(|_| WorldError::Died)?;
+        if tag[0] != b'R' {
+            return Err(read_failure(&mut self.commands).with_advice());
+        }
+        mounts::read_report(&mut self.commands).map_err(|_| WorldError::Died)
+    }
+
+    /// Asks init to apply home's current mount table.
+    pub fn mount(&self, points: Vec<MountPoint>) -> io::Result<Made> {
+        let (mut ours, theirs) = UnixStream::pair()?;
+        self.command(&Command::Mount(points), &theirs)?;
+        drop(theirs);
+        mounts::read_report(&mut ours)
+    }
+
+    /// Returns whether init has exited. Its end of the command socket closes before the guests are killed.
+    pub fn has_lost_init(&self) -> bool {
+        let mut polls = [PollFd::new(&self.commands, PollFlags::empty())];
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        matches!(rustix::event::poll(&mut polls, Some(&now)), Ok(count) if count > 0)
+    }
+
+    /// Asks init to fork a guest that runs the startup handshake on `channel`.
+    pub fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: &UnixStream) -> io::Result<()> {
+        let guest = GuestCommand {
+            spawn: spawn.clone(),
+            seekable: seekable.to_vec(),
+            // Device numbers are corrected at the same stop.
+            correct_owners: self.ids == Ids::Single || spawn.devices.is_some(),
+        };
+        self.command(&Command::Spawn(Box::new(guest)), channel)
+    }
+
+    /// Asks init to open a guest's descriptors for its pre-copy target process.
+    pub fn furnish(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
+        self.command(&Command::Furnish(descriptors), channel)
+    }
+
+    /// Asks init to install descriptors in guests as [`afield_intercept::installer`] requests on `channel`.
+    pub fn help_with(&self, channel: &UnixStream) -> io::Result<()> {
+        self.command(&Command::Help, channel)
+    }
+
+    /// Asks init to start the revalidation helper, which makes the kernel refresh the attributes of changed
+    /// files.
+    pub fn start_looker(&mut self) -> io::Result<()> {
+        match self.looker.take() {
+            Some(channel) => self.command(&Command::Look, &channel),
+            None => Ok(()),
+        }
+    }
+
+    fn command(&self, command: &Command, channel: &UnixStream) -> io::Result<()> {
+        let message = afield_link::wire::encode(command).map_err(io::Error::other)?;
+        sockets::send_with(
+            &self.commands,
+            &(message.len() as u32).to_le_bytes(),
+            channel.as_fd(),
+        )?;
+        (&self.commands).write_all(&message)
+    }
+}
+
+/// A command to init. Each is sent with its own channel.
+#[derive(Debug, Serialize, Deserialize)]
+enum Command {
+    /// Fork a guest that runs the startup handshake on the channel.
+    Spawn(Box<GuestCommand>),
+    /// Open these descriptors for an existing process, and report on the channel.
+    Furnish(Vec<Descriptor>),
+    /// Install descriptors in guests as [`afield_intercept::installer`] requests on the channel.
+    Help,
+    /// Start the revalidation helper ([`afield_mount::fs::revalidator`]), which takes requests on the channel.
+    Look,
+    /// Apply home's current mount table, and report on the channel.
+    Mount(Vec<MountPoint>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct GuestCommand {
+    spawn: Spawn,
+    /// Numbers of the descriptors whose file offset is maintained at home.
+    seekable: Vec<u32>,
+    correct_owners: bool,
+}
+
+/// Reads the error that the stage or init process reported.
+fn read_failure(commands: &mut UnixStream) -> WorldError {
+    let mut text = Vec::new();
+    // The writer exits after the message or has died, so use whatever arrived.
+    let _ = commands.take(4096).read_to_end(&mut text);
+    match afield_link::wire::decode::<(String, i32)>(&text) {
+        Ok((step, errno)) => WorldError::Step {
+            step,
+            source: io::Error::from_raw_os_error(errno),
+        },
+        Err(_) => WorldError::Died,
+    }
+}
+
+/// Reports a failed step on `channel`, in the format that [`read_failure`] reads.
+fn write_failure(mut channel: &UnixStream, error: &WorldError) {
+    let (step, errno) = match error {
+        WorldError::Step { step, source } => (step.clone(), afield_guests::sys::errno(source)),
+        WorldError::Died => (error.to_string(), libc::EIO),
+    };
+    if let Ok(text) = afield_link::wire::encode(&(step, errno)) {
+        // Ignore failure: the session is no longer listening.
+        let _ = channel.write_all(b"E").and_then(|()| channel.write_all(&text));
+    }
+}
+
+/// Writes the user namespace's ID maps.
+///
+/// A node run as root maps a whole shifted range, so that no guest ID is the node's real root. An
+/// unprivileged node maps its user's subordinate IDs if home's user is unprivileged too (all guests then run
+/// as that user). Otherwise only home's user is mapped.
+fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
+    let proc = format!("/proc/{stage}");
+    let (uid, gid) = (
+        rustix::process::geteuid().as_raw(),
+        rustix::process::getegid().as_raw(),
+    );
+    if uid == 0 {
+        let (first, count) = SHIFTED_IDS;
+        let map = format!("0 {first} {count}");
+        if fs::write(format!("{proc}/uid_map"), &map).is_ok() {
+            fs::write(format!("{proc}/gid_map"), &map).step("gid_map")?;
+            return Ok(Ids::Range);
+        }
+        // Root in a user namespace without these IDs: fall back to the unprivileged mapping.
+    }
+    let mut groups = None;
+    if uid != 0
+        && hello.uid != 0
+        && let (Some(users), Some(range)) = (
+            subordinate::range(subordinate::USERS, uid),
+            subordinate::range(subordinate::GROUPS, uid),
+        )
+    {
+        groups = subordinate::map(subordinate::GROUPS, stage, hello.gid, gid, range);
+        if let Some(groups) = groups
+            && let Some(users) = subordinate::map(subordinate::USERS, stage, hello.uid, uid, users)
+        {
+            return Ok(Ids::Below(users.min(groups)));
+        }
+    }
+    fs::write(format!("{proc}/uid_map"), format!("{} {uid} 1", hello.uid)).step("uid_map")?;
+    if groups.is_none() {
+        fs::write(format!("{proc}/setgroups"), "deny").step("setgroups")?;
+        fs::write(format!("{proc}/gid_map"), format!("{} {gid} 1", hello.gid)).step("gid_map")?;
+    }
+    Ok(Ids::Single)
+}
+
+/// Switches to home's user inside the user namespace, keeping all capabilities there.
+fn become_home_user(hello: &Hello, ids: Ids) -> Result<(), WorldError> {
+    credentials::detach_ids_from_capabilities().step("PR_SET_SECUREBITS")?;
+    if ids == Ids::Range {
+        credentials::clear_groups().step("setgroups")?;
+        credentials::set_ids([hello.uid, hello.uid, hello.uid, hello.gid, hello.gid, hello.gid])
+            .step("setresuid")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,226 @@
+//! The sandbox's mounts: home's file tree as the root, with a few node-local paths mounted over it.
+
+use std::ffi::{CStr, CString};
+use std::fs;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+
+use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::sys::namespaces::{mount, pivot_here};
+use afield_intercept::NODE_DIRECTORIES;
+use afield_link::wire::{Hello, MountPoint};
+pub use afield_mount::fs::OWN_DEVICES;
+use afield_mount::fs::handles::{HIDDEN_PROC, HIDDEN_ROOTS};
+use afield_mount::fs::mount_points::Made;
+use afield_mount::fs::proc::NODE_FACTS;
+use rustix::fs::{CWD, Mode, OFlags};
+
+use super::{Step, WorldError, filesystems};
+
+/// Staging directory for the new root: a private tmpfs over a directory that every system has.
+const BUILD: &str = "/tmp";
+const ROOT: &str = "/tmp/root";
+
+/// Source name of the sandbox's mounts in the mount table.
+const SOURCE: &CStr = c"afield";
+
+/// The usual mount point for POSIX message queues.
+const MESSAGE_QUEUES: &str = "/dev/mqueue";
+
+/// Maximum number of threads that create the sandbox's mounts.
+const MOUNTERS_MAX: usize = 16;
+
+/// The directories of the sandbox that init keeps open.
+#[derive(Debug)]
+pub struct Places {
+    /// The hidden directory that holds the proxy files of home objects.
+    pub hidden: OwnedFd,
+    /// A directory of each FUSE connection.
+    pub roots: Vec<OwnedFd>,
+    /// The root of home's file tree.
+    root: OwnedFd,
+}
+
+impl Places {
+    /// Returns the descriptor numbers of all these directories.
+    pub(super) fn numbers(&self) -> impl Iterator<Item = RawFd> {
+        let others = [self.hidden.as_raw_fd(), self.root.as_raw_fd()];
+        self.roots.iter().map(AsRawFd::as_raw_fd).chain(others)
+    }
+
+    /// Mounts home's file systems at `points` and reports all current mounts on `channel`.
+    pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), WorldError> {
+        filesystems::mount_all(points, &self.root, &self.roots, 1)?;
+        self.report(channel)
+    }
+
+    /// Reports the current mounts in the format that [`read_report`] reads.
+    pub(super) fn report(&self, mut channel: &UnixStream) -> Result<(), WorldError> {
+        let list = fs::read(format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}/self/mountinfo"));
+        let mut made = Made {
+            mounts: numbers(&list.step("read the list of mounts")?),
+            devices: Vec::new(),
+        };
+        for root in &self.roots {
+            made.devices.push(
+                rustix::fs::fstat(root)
+                    .step("stat the root of a file system")?
+                    .st_dev,
+            );
+        }
+        let text = afield_link::wire::encode(&made).map_err(io::Error::other);
+        let text = text.step("report to the session")?;
+        let report = [&(text.len() as u32).to_le_bytes()[..], &text].concat();
+        channel.write_all(&report).step("report to the session")
+    }
+}
+
+/// Reads init's report of the current mounts.
+pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<Made> {
+    let mut length = [0; 4];
+    channel.read_exact(&mut length)?;
+    let mut text = vec![0; u32::from_le_bytes(length) as usize];
+    channel.read_exact(&mut text)?;
+    afield_link::wire::decode(&text).map_err(io::Error::other)
+}
+
+/// Returns the staging mount point of a FUSE connection's root.
+fn directory(connection: usize) -> String {
+    match connection {
+        0 => ROOT.to_owned(),
+        _ => format!("{BUILD}/{connection}"),
+    }
+}
+
+/// Mounts the FUSE connections without accessing them, since the session does not have the devices yet.
+pub(super) fn prepare<'a>(
+    devices: impl Iterator<Item = &'a OwnedFd>,
+    (uid, gid): (u32, u32),
+) -> Result<(), WorldError> {
+    let private = libc::MS_REC | libc::MS_PRIVATE;
+    mount(c"", c"/", c"", private, c"").step("make mounts private")?;
+    let guarded = libc::MS_NOSUID | libc::MS_NODEV;
+    mount(
+        SOURCE,
+        &c_string(BUILD.to_owned())?,
+        c"tmpfs",
+        guarded,
+        c"mode=755",
+    )
+    .step("mount tmpfs")?;
+    for (connection, device) in devices.enumerate() {
+        let directory = directory(connection);
+        fs::create_dir(&directory).step("mkdir")?;
+        let options = format!(
+            "fd={},rootmode=40000,user_id={uid},group_id={gid},allow_other,max_read={}",
+            device.as_raw_fd(),
+            afield_mount::fs::TRANSFER_BYTES_MAX
+        );
+        let (directory, options) = (c_string(directory)?, c_string(options)?);
+        mount(SOURCE, &directory, c"fuse", guarded, &options).step("mount FUSE in a user namespace")?;
+    }
+    Ok(())
+}
+
+/// Mounts home's other file systems and the node-local paths on the FUSE root, then pivots to it.
+pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
+    let strict = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
+    let open = |path: &str| {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        rustix::fs::openat(CWD, path, flags, Mode::empty())
+    };
+    let root = open(ROOT).step("open the new root")?;
+    let hidden = open(&format!("{ROOT}/{HIDDEN_DIRECTORY}")).step("open the directory of home objects")?;
+    // Keep the connection roots mounted out of guests' reach: only attached mounts can be bind-mounted later.
+    let apart = format!("{ROOT}/{HIDDEN_DIRECTORY}/{HIDDEN_ROOTS}");
+    mount(SOURCE, &c_string(apart.clone())?, c"tmpfs", strict, c"mode=700").step("mount tmpfs")?;
+    let mut roots =
+        vec![rustix::io::fcntl_dupfd_cloexec(&hidden, 3).step("open the directory of home objects")?];
+    for connection in 1..filesystems::connection_count(hello) {
+        let place = format!("{apart}/{connection}");
+        fs::create_dir(&place).step("mkdir")?;
+        let (from, to) = (c_string(directory(connection))?, c_string(place.clone())?);
+        mount(&from, &to, c"", libc::MS_MOVE, c"").step("move a mount")?;
+        roots.push(open(&place).step("open the root of a file system")?);
+    }
+    let own = format!("{ROOT}/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
+    mount(c"proc", &c_string(own.clone())?, c"proc", strict, c"").step("mount /proc")?;
+    keep_pids_apart(&own);
+    let facts = NODE_FACTS.map(|name| (format!("{own}/{name}"), format!("proc/{name}")));
+    let directories = NODE_DIRECTORIES.map(|path| {
+        // These contents depend on the namespaces, so use the sandbox's own `/proc`.
+        let source = match path.strip_prefix("/proc/") {
+            Some(name) => format!("{own}/{name}"),
+            None => path.to_owned(),
+        };
+        (source, path[1..].to_owned())
+    });
+    let devices = OWN_DEVICES.map(|name| (format!("/dev/{name}"), format!("dev/{name}")));
+    let places = facts.into_iter().chain(directories).chain(devices);
+    let (sources, targets): (Vec<String>, Vec<String>) = places.unzip();
+    filesystems::mount_all(&hello.mounts, &root, &roots, MOUNTERS_MAX)?;
+    filesystems::for_each(&targets, MOUNTERS_MAX, |path| {
+        filesystems::look_ahead(path, &root)
+    });
+    for (source, target) in sources.iter().zip(&targets) {
+        bind(source, &format!("{ROOT}/{target}"))?;
+    }
+    if hello
+        .mounts
+        .iter()
+        .any(|point| point.path == MESSAGE_QUEUES.as_bytes())
+    {
+        let place = c_string(format!("{ROOT}{MESSAGE_QUEUES}"))?;
+        mount(SOURCE, &place, c"mqueue", strict, c"").step("mount message queues")?;
+    }
+    std::env::set_current_dir(ROOT).step("chdir to the new root")?;
+    pivot_here().step("pivot_root")?;
+    Ok(Places { hidden, roots, root })
+}
+
+/// Returns the IDs of the sandbox's FUSE mounts in a `mountinfo` listing.
+fn numbers(list: &[u8]) -> Vec<u64> {
+    let kind = format!("- fuse {} ", SOURCE.to_string_lossy());
+    let lines = list.split(|byte| *byte == b'\n').map(String::from_utf8_lossy);
+    lines
+        .filter(|line| line.contains(&kind))
+        .filter_map(|line| line.split(' ').next()?.parse().ok())
+        .collect()
+}
+
+/// Makes the kernel allocate guests' thread IDs from a range that home's pids rarely reach, because a guest
+/// cannot start while a thread has its pid. `proc` is the sandbox's procfs.
+fn keep_pids_apart(proc: &str) {
+    let file = |name: &str| format!("{proc}/sys/kernel/{name}");
+    // `pid_max` is per namespace since Linux 6.14. If it cannot be raised, the range is smaller.
+    let _ = fs::write(file("pid_max"), afield_guests::pid_max::LIMIT.to_string());
+    let pids = fs::read_to_string(file("pid_max"))
+        .ok()
+        .and_then(|text| text.trim().parse::<u32>().ok());
+    if let Some(pids) = pids {
+        // Start each sandbox at a random ID, because moved guests keep their thread IDs.
+        let random = RandomState::new().build_hasher().finish();
+        let first = pids / 2 + (random % u64::from(pids / 8 * 3).max(1)) as u32;
+        let _ = fs::write(file("ns_last_pid"), first.to_string());
+    }
+}
+
+/// Bind-mounts a file or directory of the node over home's, if both exist.
+fn bind(source: &str, target: &str) -> Result<(), WorldError> {
+    // Use `O_PATH`: a `stat` would cost a round trip to home.
+    let is_there = |path: &str| {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        rustix::fs::openat(CWD, path, flags, Mode::empty()).is_ok()
+    };
+    if !is_there(target) || !is_there(source) {
+        return Ok(());
+    }
+    let (from, to) = (c_string(source.to_owned())?, c_string(target.to_owned())?);
+    mount(&from, &to, c"", libc::MS_BIND | libc::MS_REC, c"").step(format!("bind {source}"))
+}
+
+fn c_string(text: String) -> Result<CString, WorldError> {
+    CString::new(text).map_err(std::io::Error::from).step("path")
+}

@@ -1,0 +1,117 @@
+//! Migration of guests that have mailbox connections.
+//!
+//! Home takes the connections back before the guest is stopped, and later lends them to the target node. The
+//! source node reports which of the guest's objects are mailbox connections and whether messages are in
+//! flight on them. A connection shared with other processes stays at home.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use afield_guests::descriptors::{Shown, shown};
+use afield_link::migration::{MailConnection, Refusal};
+
+use super::state::Socket;
+use super::{SOCKETS_MAX, take_back};
+use crate::Doors;
+
+/// Returns the handles of the home objects that a process has open.
+fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
+    let numbers = std::fs::read_dir(format!("/proc/{leader}/fd"))?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let handles = numbers.filter_map(|number| match shown(leader, number) {
+        Some(Shown::Handle(handle)) => Some(handle),
+        _ => None,
+    });
+    Ok(handles.collect())
+}
+
+/// Returns a guest's lent connections to home before it migrates. The error explains why the guest cannot
+/// leave yet.
+pub fn depart(doors: &Arc<Doors>, leader: i32) -> Result<(), Refusal> {
+    if !doors.circuits.in_use.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    match take_back(doors, &handles_of(leader)?, |socket| socket.is_leaving = true) {
+        true => Ok(()),
+        false => Err(Refusal::temporary("home did not reclaim its mailbox")),
+    }
+}
+
+/// Allows a guest's connections to be lent again after its migration was aborted.
+pub fn stay(doors: &Doors, pid: u32) {
+    if !doors.circuits.in_use.load(Ordering::Acquire) {
+        return;
+    }
+    let leader = doors.mount.guests.leader_of(pid);
+    let own = leader
+        .and_then(|leader| handles_of(leader).ok())
+        .unwrap_or_default();
+    let mut state = doors.circuits.lock();
+    for handle in own {
+        if let Some(socket) = state.sockets.get_mut(&handle) {
+            socket.is_leaving = false;
+        }
+    }
+}
+
+/// Describes a stopped guest's mailbox connections for the target node.
+pub fn describe(doors: &Doors, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
+    if !doors.circuits.in_use.load(Ordering::Acquire) {
+        return Ok(Vec::new());
+    }
+    let mut of_others = Vec::new();
+    for (_, other) in doors
+        .mount
+        .guests
+        .leaders()
+        .into_iter()
+        .filter(|(other, _)| *other != pid)
+    {
+        // An exiting process has no descriptors.
+        of_others.extend(handles_of(other).unwrap_or_default());
+    }
+    let own = handles_of(leader)?;
+    let mut state = doors.circuits.lock();
+    let sockets = state
+        .sockets
+        .iter_mut()
+        .filter(|(handle, _)| own.contains(handle));
+    let described = sockets.filter_map(|(handle, socket)| {
+        socket.is_changed |= socket.pid != pid || of_others.contains(handle);
+        (!socket.is_changed).then(|| MailConnection {
+            handle: *handle,
+            place: socket.place.clone(),
+            written: socket.written,
+            read: socket.read,
+            waits: socket.waits,
+            limit: socket.limit,
+        })
+    });
+    Ok(described.collect())
+}
+
+/// Registers the mailbox connections of a guest that has migrated to this node.
+pub fn arrive(doors: &Doors, pid: u32, connections: Vec<MailConnection>) {
+    if connections.is_empty() || doors.mount.leases.is_some() {
+        return;
+    }
+    let mut state = doors.circuits.lock();
+    state.forget_ended(doors);
+    for connection in connections {
+        let is_lent = |socket: &Socket| socket.lent.is_some();
+        if state.sockets.len() >= SOCKETS_MAX || state.sockets.get(&connection.handle).is_some_and(is_lent) {
+            continue;
+        }
+        let socket = Socket {
+            written: connection.written,
+            read: connection.read,
+            waits: connection.waits,
+            limit: connection.limit,
+            ..Socket::new(pid, connection.place)
+        };
+        state.sockets.insert(connection.handle, socket);
+    }
+    doors.circuits.in_use.store(true, Ordering::Release);
+}

@@ -1,0 +1,222 @@
+//! Calls on home objects that the node's kernel would answer incorrectly, because it sees every such object
+//! as a FUSE file.
+
+use std::sync::Arc;
+
+use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, nr};
+use afield_guests::descriptors::{has_room, look_up};
+use afield_guests::sys::memory;
+use afield_guests::sys::seccomp::Answer;
+use afield_link::wire::HandleOp;
+use afield_mount::fs::mapped;
+
+use super::control::{self, SIOCGIFCONF};
+use super::forward::homecoming_header;
+use super::handlers::{EXECUTE, Notified};
+use super::notify::{Door, Verdict};
+use crate::Doors;
+use crate::forwarded::{Call, Reply, Then};
+
+/// Returns whether a descriptor was opened with `O_PATH`, which makes it invalid for most calls.
+fn is_path(tid: i32, number: u32) -> bool {
+    look_up(tid, number).is_some_and(|descriptor| descriptor.flags & libc::O_PATH as u64 != 0)
+}
+
+impl Door {
+    /// Returns whether a descriptor refers to a non-seekable home object.
+    fn is_stream(&self, tid: i32, number: u64) -> bool {
+        let handle = self.home_handle(tid, number as u32);
+        handle.is_some_and(|handle| !self.doors.mount.files.handles.is_seekable(handle))
+    }
+
+    /// Checks for a free descriptor slot before forwarding `accept`, because an accepted connection cannot be
+    /// put back.
+    pub(crate) fn accept(&self, call: &Notified) -> Result<Option<Verdict>, i32> {
+        let is_homes = self.home_handle(call.tid, call.arguments[0] as u32).is_some();
+        match is_homes && !has_room(call.tid) {
+            true => Err(libc::EMFILE),
+            false => Ok(None),
+        }
+    }
+
+    /// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
+    pub(crate) fn watch_readiness(&self, call: &Notified) -> Result<Verdict, i32> {
+        let (tid, arguments) = (call.tid, call.arguments);
+        let number = arguments[2] as u32;
+        if arguments[1] as i32 == libc::EPOLL_CTL_ADD
+            && !is_path(tid, number)
+            && self.is_plain_file(tid, number)
+            && !control::tells_changes(tid, number)
+        {
+            return Err(libc::EPERM);
+        }
+        let mut events = [0; 4];
+        if memory::read(tid, arguments[3], &mut events).is_ok()
+            && u32::from_ne_bytes(events) & libc::EPOLLET as u32 != 0
+            && let Some(handle) = self.home_handle(tid, number)
+        {
+            self.doors.mount.files.handles.want_edges(handle);
+        }
+        Ok(EXECUTE)
+    }
+
+    /// Handles `copy_file_range`, which is valid only for regular files.
+    pub(crate) fn copy_range(&self, call: &Notified) -> Result<Verdict, i32> {
+        match self.is_stream(call.tid, call.arguments[0]) || self.is_stream(call.tid, call.arguments[2]) {
+            true => Err(libc::EINVAL),
+            false => Ok(EXECUTE),
+        }
+    }
+
+    /// `tee` and `vmsplice`, which only the kernel that has the pipe can execute.
+    pub(crate) fn use_pipe_buffers(&mut self, call: &Notified) -> Result<Verdict, i32> {
+        // With nothing to transfer they succeed on any file.
+        if call.arguments[2] == 0 {
+            return Ok(EXECUTE);
+        }
+        let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
+        let Some(handle) = numbers
+            .iter()
+            .find_map(|&number| self.home_handle(call.tid, number as u32))
+        else {
+            return Ok(EXECUTE);
+        };
+        let header = homecoming_header(call.notification, call.pid, call.arguments);
+        let decide = move |doors: &Arc<Doors>, mut call: Call, reply: Reply| {
+            // Unless it is a pipe, the node's kernel gives the right error.
+            call.then = Then::Execute;
+            if reply.result < 0 {
+                return crate::calls::settle(doors, call, &Reply { result: 0, ..reply });
+            }
+            // This fails only when the session ends.
+            let _ = doors.request_homecoming(call, &header);
+        };
+        let (query, then) = (
+            (0, libc::F_GETPIPE_SZ as u64, 0),
+            (Then::Continue(Box::new(decide)), vec![]),
+        );
+        self.operate(
+            call.notification,
+            call.who(),
+            HandleOp::Control,
+            handle,
+            query,
+            then,
+        )
+    }
+
+    /// Handles `mmap` of a file or with `MAP_LOCKED`.
+    pub(crate) fn map(&mut self, call: &Notified) -> Result<Verdict, i32> {
+        let (tid, flags, number) = (call.tid, call.arguments[3] as i32, call.arguments[4]);
+        if flags & libc::MAP_LOCKED != 0
+            && (flags & libc::MAP_ANONYMOUS != 0 || flags & libc::MAP_SHARED == 0)
+        {
+            return self.lock_memory(call);
+        }
+        if self.is_stream(tid, number) {
+            return Err(libc::ENODEV);
+        }
+        let is_writable = look_up(tid, number as u32)
+            .is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
+        if is_writable {
+            // Non-seekable objects were rejected above.
+            mapped::note(&self.doors.mount, call.pid, self.home_handle(tid, number as u32));
+        }
+        if let Some(verdict) = self.map_at_home(call) {
+            return verdict;
+        }
+        let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
+        match self.home_handle(tid, number as u32) {
+            Some(handle) if is_writable && writes => self.map_unless_sealed(call, handle),
+            _ => Ok(EXECUTE),
+        }
+    }
+
+    /// A writable shared mapping of a home object, whose seals only home's kernel knows.
+    fn map_unless_sealed(&mut self, call: &Notified, handle: u64) -> Result<Verdict, i32> {
+        let decide = |doors: &Arc<Doors>, mut call: Call, reply: Reply| {
+            let seals = reply.result.max(0) as i32;
+            let is_sealed = seals & (libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE) != 0;
+            let result = if is_sealed { -i64::from(libc::EPERM) } else { 0 };
+            call.then = Then::Execute;
+            crate::calls::settle(doors, call, &Reply { result, ..reply });
+        };
+        let (query, then) = (
+            (0, libc::F_GET_SEALS as u64, 0),
+            (Then::Continue(Box::new(decide)), vec![]),
+        );
+        self.operate(
+            call.notification,
+            call.who(),
+            HandleOp::Control,
+            handle,
+            query,
+            then,
+        )
+    }
+
+    /// Handles the `fcntl` commands that duplicate a descriptor, set status flags or control signal-driven
+    /// I/O.
+    pub(crate) fn control_file(&mut self, call: &Notified) -> Result<Verdict, i32> {
+        let [number, command, flags, ..] = call.arguments;
+        if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
+            self.note_duplicate(call.tid, call.pid, number as u32);
+            return Ok(EXECUTE);
+        }
+        match self.home_handle(call.tid, number as u32) {
+            Some(handle) if command as i32 == libc::F_GETFL => {
+                let at_home = u64::from(self.doors.mount.files.handles.home_flags(handle));
+                if at_home == 0 {
+                    return Ok(EXECUTE);
+                }
+                let here = look_up(call.tid, number as u32).ok_or(libc::EBADF)?.flags;
+                Ok(Verdict::Answer(Answer::Result(
+                    (here & !(libc::O_CLOEXEC as u64) | at_home) as i64,
+                )))
+            }
+            Some(handle) if command as i32 == libc::F_SETFL => {
+                let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
+                self.doors
+                    .mount
+                    .files
+                    .handles
+                    .set_flags(handle, flags as u32, settable);
+                let change = (number as i64, flags, 0);
+                let then = (Then::Execute, vec![]);
+                self.operate(
+                    call.notification,
+                    call.who(),
+                    HandleOp::SetFlags,
+                    handle,
+                    change,
+                    then,
+                )
+            }
+            Some(handle) => self.control_owner(call.notification, call.who(), handle),
+            None => Ok(EXECUTE),
+        }
+    }
+
+    /// Handles `ioctl` requests that cannot go through FUSE.
+    pub(crate) fn control_device(&mut self, call: &Notified) -> Result<Verdict, i32> {
+        let (notification, tid, arguments) = (call.notification, call.tid, call.arguments);
+        let request = arguments[1] as u32;
+        if request == SIOCGIFCONF {
+            return self.interfaces(notification, call.who());
+        }
+        match self.home_object(tid, arguments[0] as u32) {
+            Some((handle, descriptor)) => {
+                self.control(notification, call.who(), handle, &descriptor, &arguments)
+            }
+            // FUSE would treat the argument as a pointer.
+            None if request == libc::TIOCSIG as u32 => match look_up(tid, arguments[0] as u32) {
+                Some(_) => Err(libc::ENOTTY),
+                None => Err(libc::EBADF),
+            },
+            None if matches!(request, SET_FILE_FLAGS | SET_FILE_ATTRIBUTES) => {
+                self.set_file_flags(notification, call.who(), arguments)
+            }
+            None => Ok(EXECUTE),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! `PR_SET_NAME`, and process queries that are answered from cached replies.
+
+use afield_abi::syscalls::nr;
+use afield_guests::sys::seccomp::Answer;
+use afield_guests::sys::{errno, memory};
+use afield_mount::facts::Question;
+use tracing::debug;
+
+use super::handlers::{EXECUTE, Notified};
+use super::notify::{Door, Verdict};
+use super::{filters, threads, waits};
+use crate::forwarded::Then;
+
+/// Maximum length of a thread name, excluding the NUL.
+const NAME_BYTES_MAX: usize = 15;
+
+impl Door {
+    /// Answers a query about a process from the cache, if home's earlier reply is still valid.
+    pub(crate) fn known(&self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
+        threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
+        let (tid, pid) = call.who();
+        // The node learns of a deputy's exit before any other message from home can reveal it.
+        if call.number == nr::GETPPID
+            && let Some(parent) = self.doors.families.lock().living_parent_of(pid)
+        {
+            return Ok(Some(Verdict::Answer(Answer::Result(parent.into()))));
+        }
+        let Some((question, place)) = Question::of(call.number, &call.arguments, pid) else {
+            return Ok(None);
+        };
+        let Some(said) = self.doors.mount.facts.get(pid, question) else {
+            return Ok(None);
+        };
+        if let Some(place) = place {
+            memory::write(tid, place, &said.data).map_err(|error| errno(&error))?;
+        }
+        Ok(Some(Verdict::Answer(Answer::Result(said.result))))
+    }
+
+    /// Handles the `prctl` options that the node's kernel cannot handle alone.
+    pub(crate) fn control_process(&mut self, call: &Notified) -> Result<Option<Verdict>, i32> {
+        match call.arguments[0] as i32 {
+            libc::PR_SET_CHILD_SUBREAPER => {
+                // A subreaper may adopt children that the node does not track.
+                waits::leave(&self.doors, call.pid);
+                Ok(None)
+            }
+            libc::PR_SET_PDEATHSIG => {
+                let then = Then::Continue(Box::new(waits::mind_parent));
+                self.forward_on(call, then).map(Some)
+            }
+            libc::PR_SET_NAME => self.set_name(call).map(Some),
+            _ => {
+                filters::check_program(call.tid, call.number, &call.arguments)?;
+                Ok(None)
+            }
+        }
+    }
+
+    /// Handles `prctl(PR_SET_NAME)`, giving the deputy the name of the guest's main thread.
+    fn set_name(&self, call: &Notified) -> Result<Verdict, i32> {
+        let (tid, pid) = call.who();
+        if self.doors.mount.guests.leader_of(pid) == Some(tid) {
+            let place = call.arguments[1];
+            let name = memory::read_string(tid, place, NAME_BYTES_MAX).or_else(|_| {
+                let mut name = vec![0; NAME_BYTES_MAX];
+                memory::read(tid, place, &mut name).map(|()| name)
+            });
+            let name = name.map_err(|error| errno(&error))?;
+            if let Err(error) = self.doors.mount.home.name(pid, name) {
+                debug!("notifying home: {error}");
+            }
+        }
+        Ok(EXECUTE)
+    }
+}

@@ -1,0 +1,26 @@
+//! Detects guests that ran while their descriptor tables were being read.
+//!
+//! A table is read one entry at a time. A running process can move a descriptor from an unread slot to a slot
+//! already read, so the scan misses a descriptor that was open throughout.
+
+use afield_guests::sys::process;
+
+use super::survey::Guest;
+
+/// A snapshot of each guest's CPU time, taken before the descriptor scan.
+pub(super) struct Repose(Vec<(u32, i32, Option<i128>)>);
+
+impl Repose {
+    pub(super) fn of<'g>(guests: impl Iterator<Item = &'g Guest>) -> Self {
+        let ran = |guest: &Guest| (guest.pid, guest.leader, process::processor_time_ns(guest.leader));
+        Self(guests.map(ran).collect())
+    }
+
+    /// Returns the guests that ran, or may have run, since the snapshot.
+    pub(super) fn disturbed(self) -> impl Iterator<Item = u32> {
+        let ran = |&(_, leader, before): &(_, _, Option<_>)| {
+            before.is_none() || process::processor_time_ns(leader) != before
+        };
+        self.0.into_iter().filter(ran).map(|(pid, ..)| pid)
+    }
+}

@@ -1,0 +1,168 @@
+//! Node-local objects held by a single guest. When the guest migrates, they are recreated on the target node.
+
+use std::os::fd::{AsFd, OwnedFd};
+
+use afield_guests::descriptors::{have_descriptors_come, look_up};
+use afield_guests::sys::seccomp::descriptor_of;
+use afield_link::promotion::{self, Kind as Made, Making};
+use afield_link::sys::compare::same_open_file;
+use afield_link::wire;
+use zerocopy::IntoBytes;
+
+use super::peers::Peers;
+use super::survey::{EPOLL, socket_in};
+use super::{Refusal, contents, pairs, recreate};
+use crate::Doors;
+
+/// The type of a node-local object, derived from its link in `/proc/PID/fd`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// One end of a pipe.
+    Pipe,
+    /// One end of a socket pair.
+    Pair,
+    /// An eventfd.
+    Counter,
+    /// A timerfd.
+    Timer,
+    /// A signalfd.
+    Signals,
+    /// An `epoll` instance.
+    Watches,
+}
+
+impl Kind {
+    /// Classifies a `/proc/PID/fd` link target.
+    pub fn of(link: &[u8]) -> Option<Self> {
+        Some(match link {
+            b"anon_inode:[eventfd]" => Self::Counter,
+            recreate::TIMER => Self::Timer,
+            recreate::SIGNALS => Self::Signals,
+            EPOLL => Self::Watches,
+            _ if link.starts_with(b"pipe:[") => Self::Pipe,
+            _ if socket_in(link).is_some() => Self::Pair,
+            _ => return None,
+        })
+    }
+}
+
+/// Inspects the node-local objects of a stopped guest, identified by its leader thread.
+#[derive(Debug, Clone, Copy)]
+pub struct Apart<'a> {
+    pub doors: &'a Doors,
+    pub leader: i32,
+}
+
+impl Apart<'_> {
+    /// Returns the inodes of both ends of a socket pair, with 0 for a closed end.
+    pub fn ends_of(&self, link: &[u8]) -> Result<[u64; 2], String> {
+        let socket = socket_in(link).ok_or("no socket")?;
+        let peers = Peers::of_world(&self.doors.installer).map_err(|refusal| refusal.to_string())?;
+        pairs::ends_of(&peers, socket).map_err(|refusal| refusal.to_string())
+    }
+
+    /// Serializes an object as a [`Making`] followed by its contents, so that another kernel can recreate it.
+    /// `ends` are the guest's descriptors for it.
+    pub fn making(&self, kind: Kind, ends: [Option<u32>; 2], sockets: [u64; 2]) -> Result<Vec<u8>, String> {
+        self.look(kind, ends, sockets)
+            .map_err(|refusal| refusal.to_string())
+    }
+
+    fn look(&self, kind: Kind, ends: [Option<u32>; 2], sockets: [u64; 2]) -> Result<Vec<u8>, Refusal> {
+        let copy = |end: Option<u32>| -> Result<Option<OwnedFd>, Refusal> {
+            let copied = end.map(|number| descriptor_of(self.leader, number as i32));
+            copied
+                .transpose()
+                .map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error)))
+        };
+        let flags = ends.map(|end| {
+            let file = end.and_then(|number| look_up(self.leader, number));
+            file.map_or(0, |file| file.flags as u32)
+        });
+        let files = [copy(ends[0])?, copy(ends[1])?];
+        let mut making = Making {
+            kind: 0.into(),
+            flags: flags.map(Into::into),
+            padding: 0.into(),
+            ends: ends.map(|end| u64::from(end.is_some()).into()),
+            value: 0.into(),
+        };
+        let first = || files[0].as_ref().ok_or(Refusal::Failed(libc::EBADF));
+        let number = ends[0].unwrap_or_default();
+        let mut rest = Vec::new();
+        let (what, value) = match kind {
+            Kind::Pipe => {
+                let packets = flags[1] & libc::O_DIRECT as u32 != 0;
+                let seen = match &files {
+                    [Some(reads), _] => contents::of_pipe(reads.as_fd(), packets)?,
+                    // Without a read end, the contents can never be read.
+                    [None, Some(writes)] => contents::InPipe {
+                        capacity: rustix::pipe::fcntl_getpipe_size(writes)
+                            .map_err(|errno| Refusal::Failed(errno.raw_os_error()))?,
+                        ..contents::InPipe::default()
+                    },
+                    [None, None] => return Err(Refusal::Failed(libc::EBADF)),
+                };
+                for piece in &seen.pieces {
+                    promotion::encode_piece(&mut rest, piece);
+                }
+                (Made::Pipe, seen.capacity as u64)
+            }
+            Kind::Pair => {
+                let have_come = |end: &u32| have_descriptors_come(self.leader, *end);
+                if ends.iter().flatten().any(have_come) {
+                    return Err(Refusal::InFlight);
+                }
+                let (kind, pair) = pairs::look(&Peers::of_world(&self.doors.installer)?, sockets, &files)?;
+                rest = wire::encode(&pair).map_err(|_| Refusal::TooMuch)?;
+                (Made::Pair, u64::from(kind))
+            }
+            Kind::Counter => {
+                let (count, semaphore) = contents::of_counter(self.leader, number)?;
+                let own = if semaphore { libc::EFD_SEMAPHORE as u32 } else { 0 };
+                making.flags[0] = (flags[0] & !(libc::O_ACCMODE | libc::EFD_SEMAPHORE) as u32 | own).into();
+                (Made::Counter, count)
+            }
+            Kind::Timer => {
+                rest = recreate::setting_of(first()?)?;
+                (Made::Timer, 0)
+            }
+            Kind::Signals => (Made::Signals, recreate::signals_of(first()?)?),
+            Kind::Watches => return Err(Refusal::Watched),
+        };
+        making.kind = (what as u32).into();
+        making.value = value.into();
+        Ok([making.as_bytes(), &rest].concat())
+    }
+
+    /// Finds a guest other than `pid` that shares one of `things`, given as descriptor number and link
+    /// target. Returns that number and the guest's pid.
+    pub fn other_holder(&self, pid: u32, things: &[(u32, Vec<u8>)]) -> Option<(u32, u32)> {
+        for (other, thread) in self.doors.mount.guests.leaders() {
+            if other == pid || things.is_empty() {
+                continue;
+            }
+            let entries = std::fs::read_dir(format!("/proc/{thread}/fd"))
+                .into_iter()
+                .flatten();
+            for entry in entries.flatten() {
+                let name = entry.file_name();
+                let Some(number) = name.to_str().and_then(|name| name.parse::<u32>().ok()) else {
+                    continue;
+                };
+                let link = std::fs::read_link(entry.path()).unwrap_or_default();
+                let link = link.into_os_string().into_encoded_bytes();
+                let is_same = |(own, same): &&(u32, Vec<u8>)| {
+                    // Anonymous inodes of one type all have the same name.
+                    *same == link
+                        && (!link.starts_with(b"anon_inode:")
+                            || same_open_file((self.leader, *own), (thread, number)))
+                };
+                if let Some((own, _)) = things.iter().find(is_same) {
+                    return Some((*own, other));
+                }
+            }
+        }
+        None
+    }
+}

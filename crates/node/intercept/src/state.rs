@@ -1,0 +1,90 @@
+//! State shared by the threads that handle guests' intercepted system calls.
+
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use afield_mount::session::{Session, Shared};
+use afield_trace::{Handle, Orders};
+
+use crate::circuits::Circuits;
+use crate::forwarded::Forwarded;
+use crate::in_flight::DescriptorsInFlight;
+use crate::installer::Installer;
+use crate::mounted::Around;
+use crate::process_tree::Families;
+use crate::segments::Segments;
+use crate::sockets::promotion::Promotions;
+
+/// Work that accesses guest memory and therefore runs on the dedicated memory thread.
+pub type MemoryTask = Box<dyn FnOnce(&Arc<Doors>) + Send>;
+
+/// Per-session state of the syscall supervisor, including what it shares with the FUSE server and the tracer.
+#[derive(Debug)]
+pub struct Doors {
+    /// The link, the guest registry and the FUSE server.
+    pub mount: Arc<Shared>,
+    /// Handle to the tracer thread.
+    pub tracer: Arc<Handle>,
+    /// Parent-child relationships among guests.
+    pub families: Families,
+    /// Installs file descriptors in guests.
+    pub installer: Installer,
+    /// Forwarded calls that await home's reply.
+    pub(crate) forwarded: Forwarded,
+    /// Descriptors in transit between guests over sockets at home.
+    pub(crate) in_flight: DescriptorsInFlight,
+    /// State for moving node-local objects to home when guests pass them to processes there.
+    pub(crate) promotions: Promotions,
+    /// Mailbox connections whose messages bypass home.
+    pub circuits: Circuits,
+    /// Allocates ids for guests' System V shared memory segments.
+    pub(crate) segments: Segments,
+    /// The directory of their POSIX message queues, if the kernel has such queues.
+    pub(crate) queues: Option<OwnedFd>,
+    /// Whether guests are restricted to a subset of the node's CPUs.
+    pub(crate) has_cpu_limit: bool,
+    /// Task queue of the thread that accesses guest memory.
+    memory: Mutex<Sender<MemoryTask>>,
+}
+
+impl Doors {
+    /// Creates a session's supervisor state. `mount` builds the state shared with the FUSE server, which
+    /// needs a reference back to the supervisor. `memory` is the task queue of the memory thread.
+    pub fn new(
+        mount: impl FnOnce(Box<dyn Session>) -> Shared,
+        orders: Orders,
+        segments: Segments,
+        queues: Option<OwnedFd>,
+        has_cpu_limit: bool,
+        memory: Sender<MemoryTask>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|doors| {
+            let mount = Arc::new(mount(Box::new(Around(Weak::clone(doors)))));
+            Self {
+                tracer: Arc::new(Handle::new(Arc::clone(&mount), orders)),
+                mount,
+                families: Families::default(),
+                installer: Installer::default(),
+                forwarded: Forwarded::default(),
+                in_flight: DescriptorsInFlight::default(),
+                promotions: Promotions::default(),
+                circuits: Circuits::default(),
+                segments,
+                queues,
+                has_cpu_limit,
+                memory: Mutex::new(memory),
+            }
+        })
+    }
+
+    /// Queues a task for the thread that accesses guest memory.
+    pub fn with_memory(&self, task: MemoryTask) {
+        // The thread lives as long as the session.
+        let _ = self
+            .memory
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .send(task);
+    }
+}

@@ -1,0 +1,468 @@
+//! Tracks the readiness, pollers and usage of each home-side object.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use afield_abi::fuse::Attributes;
+use afield_guests::descriptors::Descriptor;
+use afield_guests::sys::signals;
+use afield_link::wire::{HandleReply, Inherited, NODE_HANDLE, reply_flags, tty_signals};
+
+use super::closing::Closings;
+use super::mapped::Mapped;
+use super::streams::Streams;
+use crate::fs::HANDLE;
+use crate::fs::owners::Owner;
+
+/// Maximum number of processes woken for one object.
+pub(super) const POLLERS_MAX: usize = 64;
+
+/// File status flags that a home object has only at home: the FUSE file that represents it is opened without them.
+const HOME_FLAGS: u32 =
+    (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW) as u32;
+
+/// The node's state for an object that is open at home, such as a socket, pipe or inherited file.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Known {
+    /// The object is a stream and has no file offset.
+    pub(super) stream: bool,
+    /// Those of [`HOME_FLAGS`] that are set.
+    flags: u32,
+    /// The shared file offset as the node's kernel sees it, after the last operation that moved it.
+    pub(super) offset: i64,
+    /// The object has several open files on this node, one for each guest that arrived with it. None of them
+    /// sees the others' offset changes.
+    pub(super) several: bool,
+    /// The size of a seekable object as last reported by home. The node's kernel denies access to mapped
+    /// pages beyond it.
+    pub(super) size: u64,
+    /// The pid of a process that has the file mapped. Its deputy performs the writeback.
+    pub(super) mapper: u32,
+    /// The errno of a failed writeback of mapped pages, or 0.
+    pub(super) failed: i32,
+    /// The object is a terminal, so job control applies.
+    pub(super) terminal: bool,
+    /// Home has reported that the object is not a terminal, which cannot change.
+    pub(super) no_terminal: bool,
+    /// Number of open files for the object in the sandbox.
+    pub(super) opens: u32,
+    /// Cached readiness (`POLL*`); home reports any further events. `None` if home must be polled.
+    pub(super) ready: Option<u32>,
+    /// The pid of the process whose deputy reports readiness changes.
+    pub(super) watcher: u32,
+    /// The sequence number of the latest readiness sample from the watching deputy.
+    pub(super) look: u32,
+    /// The pid and sequence number of each deputy's last readiness notification. Older samples may still
+    /// arrive in replies.
+    told: [(u32, u32); TOLD],
+    /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
+    pub(super) edge: bool,
+    /// The agent keeps a duplicate descriptor for guests that receive the object from other guests.
+    pub(super) shared: bool,
+    /// The pid of the process that created this object by reopening a file with a separate offset, or 0.
+    pub(super) opener: u32,
+    /// The file was opened at home for descriptor passing, and is forgotten on its last close on the node.
+    pub(super) passed: bool,
+    /// The object is a netlink socket.
+    pub(super) netlink: bool,
+    /// The object is one end of a formerly node-local socket pair, of which a process at home holds an end.
+    pub(super) pair: bool,
+    /// The session serves the object instead of home, so home's readiness reports are ignored.
+    pub(super) lent: bool,
+}
+
+/// Number of processes per object whose last readiness notification is tracked.
+const TOLD: usize = 4;
+
+impl Known {
+    /// Returns whether an open file at `offset` needs no seek at home before its next operation.
+    pub(super) fn is_at(&self, offset: i64) -> bool {
+        self.several || self.offset == offset
+    }
+
+    fn note_told(&mut self, pid: u32, look: Look) {
+        let place = self.told.iter().position(|(process, _)| *process == pid);
+        self.told[..=place.unwrap_or(TOLD - 1)].rotate_right(1);
+        self.told[0] = (pid, look.number);
+    }
+
+    /// Returns whether the deputy of `pid` has already sent a notification at least as recent as the sample
+    /// `look`.
+    fn was_told_since(&self, pid: u32, look: Look) -> bool {
+        let later = |&(process, number): &(u32, u32)| process == pid && !look.is_newer_than(number);
+        self.told.iter().any(later)
+    }
+}
+
+/// A deputy's sample of an object's readiness.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Look {
+    /// The ready events (`POLL*`).
+    pub events: u32,
+    /// The sample's sequence number, which is per deputy and wraps around.
+    pub number: u32,
+}
+
+impl Look {
+    fn is_newer_than(self, number: u32) -> bool {
+        (self.number.wrapping_sub(number) as i32) > 0
+    }
+}
+
+/// Extracts the readiness sample from a reply, if it has one.
+pub fn look_of(reply: &HandleReply) -> Option<Look> {
+    (reply.notes.get() & reply_flags::READY != 0).then(|| Look {
+        events: reply.ready.get(),
+        number: reply.look.get(),
+    })
+}
+
+/// A session's table of objects that are open at home, such as sockets, pipes and inherited files.
+#[derive(Debug)]
+pub struct Handles {
+    /// The owner reported for all objects; must be mapped in the sandbox's user namespace.
+    owner: Owner,
+    known: Mutex<HashMap<u64, Known>>,
+    /// The FUSE poll handles that await a wake-up, by object handle.
+    watchers: Mutex<HashMap<u64, Vec<u64>>>,
+    /// The processes that have polled each object, by handle.
+    pollers: Mutex<HashMap<u64, Vec<u32>>>,
+    /// The read-ahead and write credit state of streams.
+    pub streams: Streams,
+    /// The state of objects that are memory-mapped files.
+    pub mapped: Mapped,
+    /// Checks whether a closed descriptor was a process's last for its object.
+    pub(super) closings: Closings,
+}
+
+impl Handles {
+    /// Creates an empty object table.
+    pub fn new(owner: Owner) -> Self {
+        Self {
+            owner,
+            known: Mutex::default(),
+            watchers: Mutex::default(),
+            pollers: Mutex::default(),
+            streams: Streams::default(),
+            mapped: Mapped::default(),
+            closings: Closings::default(),
+        }
+    }
+
+    /// Returns the placeholder attributes that the node's kernel sees for an object. Guests' `stat` results
+    /// are corrected at system call exit.
+    pub(super) fn stand_in(&self, node: u64) -> Attributes {
+        let known = self.get(node & !HANDLE).filter(|_| node & HANDLE != 0);
+        Attributes {
+            inode: node,
+            size: known.map_or(0, |known| known.size),
+            mode: libc::S_IFREG | 0o666,
+            links: 1,
+            block_size: 4096,
+            uid: self.owner.0,
+            gid: self.owner.1,
+            ..Attributes::default()
+        }
+    }
+
+    pub(super) fn known(&self) -> MutexGuard<'_, HashMap<u64, Known>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a home-side object.
+    pub fn add(&self, handle: u64, stream: bool, offset: i64) {
+        let known = Known {
+            stream,
+            offset,
+            ..Known::default()
+        };
+        {
+            let mut all = self.known();
+            // A guest arriving from another node may share the object with a guest that is already here.
+            if let Some(known) = all.get_mut(&handle)
+                && known.opens > 0
+            {
+                known.several = true;
+                return;
+            }
+            all.insert(handle, known);
+        }
+        // Home also grants write credit for files that a job has inherited.
+        if stream || handle & NODE_HANDLE == 0 {
+            self.streams.opened(handle);
+        }
+    }
+
+    /// Describes the object behind a guest's descriptor, for moving the guest to another node.
+    pub fn give(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
+        let known = self.get(handle)?;
+        Some(Inherited::Handle {
+            handle,
+            flags: file.flags as u32 | known.flags,
+            stream: known.stream,
+            offset: file.offset,
+            size: known.size,
+            terminal: known.terminal,
+            device: !known.no_terminal,
+        })
+    }
+
+    /// Registers a file that was opened at home for descriptor passing. Guests' descriptors for the file will
+    /// refer to this object.
+    pub fn add_passed(&self, handle: u64, offset: i64) {
+        self.add(handle, false, offset);
+        self.change(handle, |known| known.passed = true);
+    }
+
+    /// Records that guest `pid` creates a shared writable mapping of a file.
+    pub fn map(&self, handle: u64, pid: u32) {
+        self.change(handle, |known| known.mapper = pid);
+        self.mapped.begin(HANDLE | handle);
+    }
+
+    /// Records those status flags of an object that are in `mask`.
+    pub fn set_flags(&self, handle: u64, flags: u32, mask: u32) {
+        self.change(handle, |known| {
+            known.flags = known.flags & !mask | flags & mask & HOME_FLAGS
+        });
+    }
+
+    /// The status flags of an object that the node's kernel may not know.
+    pub fn home_flags(&self, handle: u64) -> u32 {
+        self.get(handle).map_or(0, |known| known.flags)
+    }
+
+    /// Updates the cached size of a seekable object.
+    pub fn set_size(&self, handle: u64, size: u64) {
+        self.change(handle, |known| {
+            if !known.stream {
+                known.size = size;
+            }
+        });
+    }
+
+    /// Marks an object as a terminal.
+    pub fn mark_terminal(&self, handle: u64) {
+        self.change(handle, |known| known.terminal = true);
+    }
+
+    /// Marks an object as an end of a socket pair that a guest has passed to a process at home.
+    pub fn mark_pair(&self, handle: u64) {
+        self.change(handle, |known| known.pair = true);
+    }
+
+    /// Returns whether an object belongs to a socket pair that a guest has passed home. Its peer credentials
+    /// are then a guest's, regardless of the actual receiver.
+    pub fn is_pair(&self, handle: u64) -> bool {
+        self.get(handle).is_some_and(|known| known.pair)
+    }
+
+    /// Marks an object as a netlink socket.
+    pub fn mark_netlink(&self, handle: u64) {
+        self.change(handle, |known| known.netlink = true);
+    }
+
+    /// Returns whether an object is a netlink socket created by a guest on this node.
+    pub fn is_netlink(&self, handle: u64) -> bool {
+        self.get(handle).is_some_and(|known| known.netlink)
+    }
+
+    /// Records permanently that an object is not a terminal.
+    pub fn mark_no_terminal(&self, handle: u64) {
+        self.change(handle, |known| known.no_terminal = true);
+    }
+
+    /// Returns the [`tty_signals`] flags for an operation on a terminal: whether the thread blocks or ignores
+    /// `SIGTTIN` and `SIGTTOU`.
+    pub fn deafness(&self, tid: i32, handle: u64) -> u32 {
+        if !self.get(handle).is_some_and(|known| known.terminal) {
+            return 0;
+        }
+        let Ok(state) = signals::State::of(tid) else {
+            return 0;
+        };
+        let deaf_to = state.blocked | state.ignored;
+        let mut flags = 0;
+        for (signal, flag) in [
+            (libc::SIGTTIN, tty_signals::TO_INPUT),
+            (libc::SIGTTOU, tty_signals::TO_OUTPUT),
+        ] {
+            if deaf_to & signals::bit(signal) != 0 {
+                flags |= flag;
+            }
+        }
+        flags
+    }
+
+    pub(super) fn get(&self, handle: u64) -> Option<Known> {
+        self.known().get(&handle).copied()
+    }
+
+    pub(super) fn change<T>(&self, handle: u64, change: impl FnOnce(&mut Known) -> T) -> Option<T> {
+        self.known().get_mut(&handle).map(change)
+    }
+
+    /// Drops all state of an object.
+    pub fn forget(&self, handle: u64) {
+        self.known().remove(&handle);
+        self.streams.closed(handle);
+        self.take_watchers(handle);
+        self.pollers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&handle);
+    }
+
+    /// True if the object has an offset that is shared with home.
+    pub fn is_seekable(&self, handle: u64) -> bool {
+        self.get(handle).is_some_and(|known| !known.stream)
+    }
+
+    /// Records an object's file offset as the node's kernel sees it.
+    pub fn set_offset(&self, handle: u64, offset: i64) {
+        self.change(handle, |known| known.offset = offset);
+    }
+
+    pub(super) fn advance(&self, handle: u64, count: i64) {
+        self.change(handle, |known| known.offset += count);
+    }
+
+    /// Updates an object's cached readiness from a reply. `None` invalidates it.
+    pub fn learn(&self, handle: u64, pid: u32, look: Option<Look>) {
+        if let Some(look) = look {
+            self.streams.told(handle, look.events);
+        }
+        self.change(handle, |known| match look {
+            // A newer sample has already arrived.
+            Some(look) if known.watcher == pid && !look.is_newer_than(known.look) => {}
+            // The sample is stale and another deputy is the watcher, so home must be polled.
+            Some(look) if known.was_told_since(pid, look) => known.ready = None,
+            Some(look) => {
+                known.ready = Some(look.events);
+                known.look = look.number;
+                known.watcher = pid;
+            }
+            None => known.ready = None,
+        });
+    }
+
+    /// Applies a readiness notification from the deputy of `pid`.
+    pub fn tell(&self, handle: u64, pid: u32, look: Look) {
+        self.streams.told(handle, look.events);
+        self.change(handle, |known| {
+            known.note_told(pid, look);
+            if known.watcher != pid {
+                known.ready = None;
+                return;
+            }
+            if !look.is_newer_than(known.look) {
+                return;
+            }
+            known.look = look.number;
+            // Home sends no further notifications for a broken connection.
+            let broken = look.events & (libc::POLLHUP | libc::POLLERR) as u32 != 0;
+            known.ready = known.ready.filter(|_| !broken).map(|_| look.events);
+        });
+    }
+
+    /// Switches an object to edge-triggered notification, so that home reports every arrival of data.
+    pub fn want_edges(&self, handle: u64) {
+        self.change(handle, |known| {
+            if !std::mem::replace(&mut known.edge, true) {
+                known.ready = None;
+            }
+        });
+    }
+
+    /// Sets whether the session serves an object instead of home. Pollers must poll again when home takes
+    /// over.
+    pub fn set_lent(&self, handle: u64, lent: bool) {
+        self.change(handle, |known| (known.lent, known.ready) = (lent, None));
+    }
+
+    /// Records that the agent keeps a duplicate descriptor for an object.
+    pub fn set_shared(&self, handle: u64) {
+        self.change(handle, |known| known.shared = true);
+    }
+
+    /// Takes the FUSE poll handles that wait on an object. They register again with their next poll.
+    pub fn take_watchers(&self, handle: u64) -> Vec<u64> {
+        let mut watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
+        watchers.remove(&handle).unwrap_or_default()
+    }
+
+    /// Returns the number of wake-ups to send when an object becomes ready. Each reaches only one
+    /// `EPOLLEXCLUSIVE` waiter, whose event another process may already have consumed.
+    pub fn poller_count(&self, handle: u64) -> usize {
+        let pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
+        pollers.get(&handle).map_or(1, Vec::len)
+    }
+
+    pub(super) fn note_poller(&self, handle: u64, pid: u32) {
+        let mut pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
+        let list = pollers.entry(handle).or_default();
+        if !list.contains(&pid) {
+            if list.len() >= POLLERS_MAX {
+                list.remove(0);
+            }
+            list.push(pid);
+        }
+    }
+
+    pub(super) fn watch(&self, handle: u64, kernel_handle: u64) {
+        let mut watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
+        let list = watchers.entry(handle).or_default();
+        if !list.contains(&kernel_handle) {
+            list.push(kernel_handle);
+        }
+    }
+}
+
+/// Adds `POLLRDNORM` to `POLLIN` and `POLLWRNORM` to `POLLOUT`, as the kernel expects.
+pub(super) fn poll_events(ready: u32) -> u32 {
+    let mut events = ready;
+    if ready & libc::POLLIN as u32 != 0 {
+        events |= libc::POLLRDNORM as u32;
+    }
+    if ready & libc::POLLOUT as u32 != 0 {
+        events |= libc::POLLWRNORM as u32;
+    }
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_seen_last_counts() {
+        let handles = Handles::new((0, 0));
+        let look = |events, number| Look { events, number };
+        let ready = || handles.get(1).unwrap().ready;
+        handles.add(1, true, 0);
+        handles.tell(1, 7, look(1, u32::MAX - 1));
+        assert_eq!(ready(), None);
+        handles.learn(1, 7, Some(look(4, u32::MAX)));
+        // A stale notification arrives after a newer reply, then a stale reply after a newer notification.
+        handles.learn(1, 7, Some(look(4, 1)));
+        handles.tell(1, 7, look(5, 0));
+        assert_eq!(ready(), Some(4));
+        handles.tell(1, 7, look(5, 3));
+        handles.learn(1, 7, Some(look(4, 2)));
+        assert_eq!(ready(), Some(5));
+        // Each deputy has its own sequence numbers.
+        handles.tell(1, 8, look(1, 9));
+        assert_eq!(ready(), None);
+        // An older "not ready" sample arrives after the notification, and must not make a poller block.
+        handles.learn(1, 8, Some(look(0, 8)));
+        assert_eq!(ready(), None);
+        handles.learn(1, 8, Some(look(4, 10)));
+        assert_eq!(ready(), Some(4));
+        handles.tell(1, 7, look(1, 4));
+        handles.learn(1, 8, Some(look(0, 9)));
+        assert_eq!(ready(), None);
+        handles.learn(1, 8, Some(look(4, 11)));
+        handles.tell(1, 8, look(libc::POLLHUP as u32, 12));
+        assert_eq!(ready(), None);
+    }
+}

@@ -1,0 +1,141 @@
+//! Adds information to FUSE requests that the kernel does not supply.
+
+use afield_abi::fuse::{
+    ACCESS_DIRECTORY, AccessRequest, FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_BEHIND, LOCK_DESCRIPTION,
+    LOCK_FLOCK, LockRequest, Opcode, OpenRequest, READ_SHARED, ReadRequest, RequestHeader, WriteRequest,
+    ioctl_flag, write_flag,
+};
+use afield_guests::descriptors::{CurrentCall, current_call};
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::fs::Request;
+use crate::leases::Lease;
+use crate::session::Shared;
+
+/// Replaces the pid in a request with the caller's home pid.
+pub(super) fn set_caller(request: &mut Request<'_>, caller: Option<(i32, u32)>) {
+    let pid = caller.map_or(0, |(_, pid)| pid);
+    let at = std::mem::offset_of!(RequestHeader, pid);
+    request.bytes[at..at + 4].copy_from_slice(&pid.to_ne_bytes());
+}
+
+/// Stores the location of a write's data in the request, if the data is in shared memory.
+pub(super) fn share_write(request: &mut Request<'_>) {
+    let Some((place, _)) = request.data.as_ref().map(Lease::place) else {
+        return;
+    };
+    let length = request.bytes.len() as u32;
+    if let Ok((header, body)) = RequestHeader::mut_from_prefix(request.bytes)
+        && let Ok((record, _)) = WriteRequest::mut_from_prefix(body)
+    {
+        header.length = length;
+        record.write_flags |= write_flag::SHARED;
+        record.place = place as u32;
+    }
+}
+
+/// Attaches a shared memory buffer to a read request, if one is available.
+pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
+    let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
+    let Some(Ok((record, _))) = body.map(ReadRequest::mut_from_prefix) else {
+        return;
+    };
+    let lease = shared
+        .leases
+        .as_ref()
+        .and_then(|leases| leases.lend(record.size as usize));
+    if let Some(lease) = &lease {
+        record.read_flags |= READ_SHARED;
+        record.place = lease.place().0 as u32;
+    }
+    request.data = lease;
+}
+
+/// Converts the ioctl that the tracer substitutes for `flock` on a directory (`trace::locks`) into a lock
+/// request for home. Returns `None` for any other ioctl.
+pub(super) fn directory_lock(request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
+    let control: IoctlRequest = request.record()?;
+    if control.command != FLOCK_DIRECTORY || control.flags & ioctl_flag::DIRECTORY == 0 {
+        return Ok(None);
+    }
+    let operation = control.argument as i32;
+    let kind = match operation & !libc::LOCK_NB {
+        libc::LOCK_SH => libc::F_RDLCK,
+        libc::LOCK_EX => libc::F_WRLCK,
+        libc::LOCK_UN => libc::F_UNLCK,
+        _ => return Err(libc::EINVAL),
+    };
+    let opcode = match operation & libc::LOCK_NB {
+        0 => Opcode::SetLockWait,
+        _ => Opcode::SetLock,
+    };
+    let header = RequestHeader {
+        length: (size_of::<RequestHeader>() + size_of::<LockRequest>()) as u32,
+        opcode: opcode as u32,
+        ..request.header
+    };
+    let lock = LockRequest {
+        handle: control.handle,
+        lock: FileLock {
+            end: i64::MAX as u64,
+            kind: kind as u32,
+            ..FileLock::default()
+        },
+        flags: LOCK_FLOCK,
+        ..LockRequest::default()
+    };
+    Ok(Some([header.as_bytes(), lock.as_bytes()].concat()))
+}
+
+/// Returns whether a request opens a file with `O_RDONLY | O_TRUNC`.
+pub(super) fn cuts_for_reading(request: &Request<'_>) -> bool {
+    let flags = match (request.opcode, request.record::<OpenRequest>()) {
+        (Opcode::Open, Ok(open)) => open.flags,
+        _ => return false,
+    };
+    flags & libc::O_TRUNC as u32 != 0 && flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32
+}
+
+/// Flags a request for an open file description lock. FUSE does not distinguish these from process-associated
+/// locks, so the caller's system call is inspected.
+pub(in crate::fs) fn mark_description_lock(tid: i32, request: &mut [u8]) {
+    let commands = [libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
+    let by_description = current_call(tid).is_some_and(|call| {
+        call.number as i64 == libc::SYS_fcntl && commands.contains(&(call.arguments[1] as i32))
+    });
+    let body = request.get_mut(size_of::<RequestHeader>()..);
+    if let (true, Some(Ok((lock, _)))) = (by_description, body.map(LockRequest::mut_from_prefix)) {
+        lock.flags |= LOCK_DESCRIPTION;
+    }
+}
+
+/// Returns whether a request is an unlock, and if so marks it as asynchronous.
+pub(super) fn drops_lock(request: &mut Request<'_>) -> bool {
+    if !matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait) {
+        return false;
+    }
+    let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
+    let Some(Ok((record, _))) = body.map(LockRequest::mut_from_prefix) else {
+        return false;
+    };
+    let drops = record.lock.kind as i32 == libc::F_UNLCK;
+    if drops {
+        record.flags |= LOCK_BEHIND;
+    }
+    drops
+}
+
+/// Flags an access request made by `chdir` or `fchdir`, so that the deputy changes its working directory too.
+/// This check is the call's last step before the change. Returns whether the request was flagged.
+pub(super) fn mark_directory(tid: i32, request: &mut [u8]) -> bool {
+    let changes = |call: CurrentCall| matches!(call.number as i64, libc::SYS_chdir | libc::SYS_fchdir);
+    let body = request.get_mut(size_of::<RequestHeader>()..);
+    let Some(Ok((access, _))) = body.map(AccessRequest::mut_from_prefix) else {
+        return false;
+    };
+    let changes = current_call(tid).is_some_and(changes);
+    if changes {
+        access.mask |= ACCESS_DIRECTORY;
+    }
+    changes
+}

@@ -1,0 +1,107 @@
+//! The revalidation helper, which makes the kernel refresh the size of a file that has changed at home.
+//!
+//! A guest's `read` stops at the kernel's cached file size. The kernel refreshes invalid attributes before
+//! reading, but if another invalidation arrives meanwhile, it discards the reply and uses the old size
+//! (`attr_version` in Linux's FUSE). A second change could thus hide the first. The kernel accepts attributes
+//! only in replies, so a process in the sandbox looks the file up, while no other invalidation is in progress
+//! and before any guest can have learned of the change.
+//!
+//! The helper is a separate process because init may be blocked on a later frame from home.
+
+use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use afield_guests::sys::clone;
+use afield_guests::sys::process::{close_all_but, exit_now};
+use rustix::fs::{AtFlags, StatxFlags};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+use crate::fs::connections::{self, ConnectionSet};
+
+/// Prefix of the names that the revalidation helper looks up in the roots of FUSE connections. The inode ID
+/// follows it.
+pub const LOOK_PREFIX: &str = "look-";
+
+/// A request to revalidate an inode. It is sent as raw bytes, since the session and the helper are the same
+/// executable.
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct Wish {
+    node: u64,
+    /// The bit set of FUSE connections on which the kernel has cached the inode.
+    connections: u64,
+}
+
+/// The session's client for the revalidation helper.
+#[derive(Debug)]
+pub struct Looker {
+    channel: UnixStream,
+    /// The helper's pid in the sandbox, once it has announced itself.
+    process: Option<u32>,
+}
+
+impl Looker {
+    /// Creates a client for the helper at the other end of `channel`.
+    pub fn new(channel: OwnedFd) -> Self {
+        Self {
+            channel: channel.into(),
+            process: None,
+        }
+    }
+
+    /// Returns the helper's pid in the sandbox, waiting for it to start if necessary.
+    ///
+    /// # Errors
+    /// Fails if the helper is not running.
+    pub fn process(&mut self) -> io::Result<u32> {
+        if let Some(process) = self.process {
+            return Ok(process);
+        }
+        let mut number = [0; 4];
+        self.channel.read_exact(&mut number)?;
+        Ok(*self.process.insert(u32::from_ne_bytes(number)))
+    }
+
+    /// Makes the kernel look up an inode, and waits until it has processed the reply.
+    ///
+    /// # Errors
+    /// Fails if the helper has exited.
+    pub fn look(&mut self, node: u64, connections: ConnectionSet) -> io::Result<()> {
+        let wish = Wish {
+            node,
+            connections: connections.into(),
+        };
+        self.channel.write_all(wish.as_bytes())?;
+        self.channel.read_exact(&mut [0])
+    }
+}
+
+/// Forks the revalidation helper as a child of the caller, and returns its pid.
+pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
+    let looker = clone::fork_with(0, libc::SIGCHLD, None)?;
+    if looker == 0 {
+        let kept = roots.iter().map(AsRawFd::as_raw_fd);
+        close_all_but(kept.chain([channel.as_raw_fd()]).collect());
+        // The name is only for diagnostics.
+        let _ = rustix::thread::set_name(c"afield-looker");
+        let _ = run(&mut channel.into(), roots);
+        exit_now(0);
+    }
+    Ok(looker as u32)
+}
+
+fn run(channel: &mut UnixStream, roots: &[OwnedFd]) -> io::Result<()> {
+    channel.write_all(&std::process::id().to_ne_bytes())?;
+    loop {
+        let mut wish = Wish::default();
+        channel.read_exact(wish.as_mut_bytes())?;
+        let name = format!("{LOOK_PREFIX}{}", wish.node);
+        for root in connections::some(roots, wish.connections.into()) {
+            // Only the lookup matters: its reply carries the attributes.
+            let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
+            let _ = rustix::fs::statx(root, &*name, flags, StatxFlags::SIZE);
+        }
+        channel.write_all(&[0])?;
+    }
+}

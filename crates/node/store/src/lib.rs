@@ -1,0 +1,212 @@
+//! The node's disk cache of homes' file contents, which persists across sessions.
+//!
+//! The unit of storage is the [piece](afield_link::contents), a file named by its BLAKE3 hash:
+//!
+//! ```text
+//! DIRECTORY/total                   total size of all pieces; locked while pieces are added or removed
+//! DIRECTORY/HOME/xx/yyyy…           a piece whose hash is xxyyyy…
+//! ```
+//!
+//! Each home has its own directory, so knowing a hash gives no access to another home's data. A piece is used
+//! only if its hash matches its name, since it may have been corrupted, truncated by a crash or tampered
+//! with. Nothing is ever synced, because lost pieces are fetched again.
+//!
+//! Several session processes share one store. When it is full, the least recently used pieces are evicted.
+
+mod quota;
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use afield_link::contents::{Hash, PIECE_BYTES, hash};
+use thiserror::Error;
+use tracing::{debug, warn};
+
+use quota::Room;
+
+/// Minimum interval between updates of a piece's last-use time.
+const USED_LATELY: Duration = Duration::from_secs(60);
+
+/// An error opening the disk cache.
+#[derive(Debug, Error)]
+pub enum StoreError {
+    /// The cache directory cannot be created or accessed.
+    #[error("{}: {}", path.display(), afield_link::wire::plain_error(afield_guests::sys::errno(source)))]
+    Directory {
+        /// The directory's path.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// Other users could read or modify the cache directory.
+    #[error("{} belongs to another user, or others have access to it", .0.display())]
+    Shared(PathBuf),
+}
+
+/// The configuration of a node's disk cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Policy {
+    /// The cache directory.
+    pub directory: PathBuf,
+    /// Maximum cache size in bytes; 0 disables the cache.
+    pub most_bytes: u64,
+}
+
+/// One home's part of the disk cache.
+#[derive(Debug)]
+pub struct Store {
+    /// The directory that holds this home's pieces.
+    directory: PathBuf,
+    room: Room,
+    /// Counter for naming temporary files.
+    next: AtomicU64,
+}
+
+impl Store {
+    /// Opens the disk cache for `home`, which must be a valid file name and unique to that home.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or is not private to the current user.
+    pub fn open(policy: &Policy, home: &str) -> Result<Self, StoreError> {
+        let directory = policy.directory.join(home);
+        for path in [&policy.directory, &directory] {
+            let failed = |source| StoreError::Directory {
+                path: path.clone(),
+                source,
+            };
+            let mut builder = DirBuilder::new();
+            builder.recursive(true).mode(0o700).create(path).map_err(failed)?;
+            let status = fs::symlink_metadata(path).map_err(failed)?;
+            let own = status.uid() == rustix::process::geteuid().as_raw();
+            if !own || !status.is_dir() || status.mode() & 0o077 != 0 {
+                return Err(StoreError::Shared(path.clone()));
+            }
+        }
+        let room = Room::open(&policy.directory, policy.most_bytes).map_err(|source| {
+            let path = policy.directory.clone();
+            StoreError::Directory { path, source }
+        })?;
+        Ok(Self {
+            directory,
+            room,
+            next: AtomicU64::new(0),
+        })
+    }
+
+    fn path(&self, hash: &Hash) -> PathBuf {
+        let text: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        self.directory.join(&text[..2]).join(&text[2..])
+    }
+
+    /// Returns the piece with this hash, if it is cached and intact.
+    pub fn read(&self, wanted: &Hash) -> Option<Vec<u8>> {
+        let path = self.path(wanted);
+        match read_piece(&path) {
+            Ok(piece) if hash(&piece) == *wanted => Some(piece),
+            Ok(_) => {
+                warn!("removing corrupt {}", path.display());
+                let _ = fs::remove_file(&path);
+                None
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                debug!("{}: {error}", path.display());
+                None
+            }
+        }
+    }
+
+    /// Stores pieces and returns how many were new.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, such as a full disk. No partial piece is left behind.
+    pub fn add<'a>(&self, pieces: impl IntoIterator<Item = (Hash, &'a [u8])>) -> io::Result<usize> {
+        // Verify existing pieces: corruption may be why they were fetched again.
+        let missing: Vec<_> = pieces
+            .into_iter()
+            .filter(|(hash, _)| self.read(hash).is_none())
+            .map(|(hash, piece)| (self.path(&hash), piece))
+            .collect();
+        if missing.is_empty() {
+            return Ok(0);
+        }
+        let mut room = self.room.lock()?;
+        for (path, piece) in &missing {
+            room.reserve(piece.len() as u64)?;
+            self.write(path, piece)?;
+        }
+        Ok(missing.len())
+    }
+
+    fn write(&self, path: &Path, piece: &[u8]) -> io::Result<()> {
+        let Some(folder) = path.parent() else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let unfinished = folder.join(format!("{}{}-{number}", quota::UNFINISHED, std::process::id()));
+        let create = || {
+            OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&unfinished)
+        };
+        let mut file = match create() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+                create()?
+            }
+            // Left by a process with the same pid, earlier or in another pid namespace.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                fs::remove_file(&unfinished)?;
+                create()?
+            }
+            other => other?,
+        };
+        let written = file
+            .write_all(piece)
+            .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
+            .and_then(|()| fs::rename(&unfinished, path));
+        if written.is_err() {
+            let _ = fs::remove_file(&unfinished);
+        }
+        written
+    }
+}
+
+/// Reads a piece's file and updates its last-use time.
+fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(path)?;
+    let status = file.metadata()?;
+    if !status.is_file() {
+        return Err(io::Error::other("no file"));
+    }
+    let mut piece = Vec::with_capacity(status.len().min(PIECE_BYTES as u64) as usize + 1);
+    Read::by_ref(&mut file)
+        .take(PIECE_BYTES as u64 + 1)
+        .read_to_end(&mut piece)?;
+    mark_used(&file, &status);
+    Ok(piece)
+}
+
+/// Records a piece's last use in its modification time, which is free for this because pieces are immutable.
+fn mark_used(file: &File, status: &fs::Metadata) {
+    let now = SystemTime::now();
+    let lately = status
+        .modified()
+        .is_ok_and(|used| now.duration_since(used).is_ok_and(|since| since < USED_LATELY));
+    if !lately {
+        // Failure is harmless, for example on a disk that has become read-only.
+        let _ = file.set_modified(now);
+    }
+}
+
+#[cfg(test)]
+mod tests;

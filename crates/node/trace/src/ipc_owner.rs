@@ -1,0 +1,62 @@
+//! `CAP_IPC_OWNER`. System V IPC objects live in the node's kernel, which checks access to them. When a
+//! process loses the capability at home, through a uid change or `capset`, its thread on the node must drop
+//! it too.
+
+use afield_guests::sys::credentials::{CAPABILITY_HEADER_BYTES, without_ipc};
+use afield_guests::sys::{memory, ptrace};
+use afield_image::{Call, Caller, Injector};
+use tracing::debug;
+use zerocopy::IntoBytes;
+
+use super::Tracer;
+use crate::signalfd::RED_ZONE_BYTES;
+
+impl Tracer {
+    /// Arranges for a thread to drop `CAP_IPC_OWNER` if its current call succeeds.
+    pub fn gives_up_ownership(&mut self, tid: i32) {
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            thread.gives_up_ownership = true;
+        }
+        self.disturb(tid);
+    }
+
+    /// Drops `CAP_IPC_OWNER` from a thread stopped after a successful call that gave up the capability.
+    pub(crate) fn take_ownership(&mut self, tid: i32) {
+        let Some(thread) = self.threads.get_mut(&tid) else {
+            return;
+        };
+        if !std::mem::take(&mut thread.gives_up_ownership) {
+            return;
+        }
+        let pid = thread.pid;
+        // A restarted call is intercepted again, which sets the flag again.
+        if ptrace::registers(tid).is_ok_and(|registers| registers.rax == 0)
+            && let Err(error) = self.mount.guests.inject(pid, || give_up(tid))
+        {
+            debug!("capabilities of {tid}: {error}");
+        }
+    }
+}
+
+/// Injects a `capset` that drops `CAP_IPC_OWNER` into a stopped thread, preserving all other state.
+fn give_up(tid: i32) -> Result<(), afield_image::Error> {
+    let failed = |error| afield_image::Error::Kernel {
+        step: "capset".to_owned(),
+        source: error,
+    };
+    let Some(sets) = without_ipc(tid) else {
+        return Ok(());
+    };
+    let before = ptrace::registers(tid).map_err(failed)?;
+    let blocked = ptrace::blocked(tid).map_err(failed)?;
+    let place = before
+        .rsp
+        .wrapping_sub(RED_ZONE_BYTES + size_of_val(&sets) as u64)
+        & !15;
+    memory::write(tid, place, sets.as_bytes()).map_err(failed)?;
+    let call = Call::new(libc::SYS_capset, [place, place + CAPABILITY_HEADER_BYTES]);
+    let given_up = Caller::prepare(tid).and_then(|caller| Injector::new(tid)?.must(&caller, "capset", call));
+    ptrace::set_registers(tid, &before).map_err(failed)?;
+    ptrace::set_blocked(tid, blocked).map_err(failed)?;
+    given_up.map(drop)
+}

@@ -1,0 +1,261 @@
+//! The tracer's part in migration: captures a guest once all its threads are stopped, and starts the threads
+//! of an arriving guest.
+
+use std::collections::hash_map::Entry;
+
+use afield_abi::state::process as rows;
+use afield_guests::read_inner;
+use afield_guests::sys::ptrace;
+use afield_image::{Image, Restore, Signal, Sleepers, ThreadId};
+use tracing::debug;
+
+use super::limits::is_free;
+use super::quiesce::has_ended;
+use super::{Resume, Thread, Tracer, siginfo};
+
+/// The reason why a guest cannot be captured for migration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NotStill {
+    /// A thread has not reached a safe point yet; a retry may succeed.
+    Busy(String),
+    /// The guest cannot be captured, and retrying will not help.
+    Never(String),
+}
+
+/// The migration state of a process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Journey {
+    /// The process is not migrating.
+    #[default]
+    None,
+    /// The process has been captured and stays stopped until the migration commits or aborts.
+    Departing,
+    /// The process now runs elsewhere. The exit of the local copy is not reported.
+    Left,
+    /// An arriving process is about to execute its skeleton program, and resumes from any stop until then.
+    Coming,
+    /// An arriving process is being restored from its image.
+    Making,
+}
+
+impl Tracer {
+    /// Refuses a guest, which may be running, for state with which waiting for its threads would be futile.
+    pub fn check_movable(&self, pid: u32) -> Result<(), String> {
+        let threads = || self.threads.iter().filter(|(_, thread)| thread.pid == pid);
+        if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {
+            return Err(rows::EXITED_MAIN_THREAD.refusal(""));
+        }
+        if threads().any(|(_, thread)| thread.attached.is_some()) {
+            return Err(rows::TRACER.refusal(""));
+        }
+        let own = self.processes.get(&pid).map_or(0, super::Process::own_filters);
+        // The count of filters is in flux while the tracer installs one.
+        let is_settled = threads().all(|(_, thread)| !thread.makes_call() && thread.installs.is_none());
+        match is_settled && threads().any(|(&tid, _)| !is_free(tid, own) && !has_ended(tid)) {
+            true => Err(rows::SECCOMP.refusal("")),
+            false => Ok(()),
+        }
+    }
+
+    /// Captures the image of a guest whose threads are all stopped at safe points. The guest stays stopped
+    /// afterwards.
+    pub fn capture(&mut self, pid: u32, sleepers: &Sleepers) -> Result<Image, NotStill> {
+        let never = |why: &str| Err(NotStill::Never(why.to_owned()));
+        let threads = {
+            let register = self.mount.guests.lock();
+            register.process(pid).map(|process| process.threads.clone())
+        };
+        let (Some(threads), Some(process)) = (threads, self.processes.get(&pid)) else {
+            return never("it has ended");
+        };
+        self.check_movable(pid).map_err(NotStill::Never)?;
+        let own = process.own_filters();
+        let mut ids = Vec::with_capacity(threads.len());
+        for outer in threads {
+            let is_calm = self.threads.get(&outer).is_some_and(Thread::is_calm);
+            let (true, Some(inner)) = (is_calm, read_inner(outer)) else {
+                return Err(NotStill::Busy(format!(
+                    "thread {outer} does not stop: {}",
+                    self.occupation(outer)
+                )));
+            };
+            if !is_free(outer, own) {
+                return never(&rows::SECCOMP.refusal(""));
+            }
+            ids.push(ThreadId { outer, inner });
+        }
+        let captured = self
+            .mount
+            .guests
+            .inject(pid, || afield_image::capture(&ids, sleepers));
+        let mut image = captured.map_err(|refusal| NotStill::Never(refusal.to_string()))?;
+        self.priorities.withdraw(&mut image, &process.priorities);
+        let is_for_it = |signal: &Signal| {
+            !signal.0.first_chunk().is_some_and(siginfo::is_from_outside)
+                || self.handle.siginfos.has(pid, signal.number())
+        };
+        image.pending.retain(is_for_it);
+        for thread in &mut image.threads {
+            thread.pending.retain(is_for_it);
+        }
+        let of_threads = image.threads.iter_mut().flat_map(|thread| &mut thread.pending);
+        for signal in image.pending.iter_mut().chain(of_threads) {
+            // Replace placeholders with the real siginfos from home.
+            if let Some(truth) = self.handle.siginfos.look(pid, &signal.0) {
+                signal.0 = truth.to_vec();
+            }
+        }
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.journey = Journey::Departing;
+        }
+        Ok(image)
+    }
+
+    /// Describes what a thread is doing, for error messages.
+    fn occupation(&self, tid: i32) -> String {
+        let Some(thread) = self.threads.get(&tid) else {
+            return "it has ended".to_owned();
+        };
+        if thread.fork.is_some() {
+            return "it is creating a process".to_owned();
+        }
+        match std::fs::read_to_string(format!("/proc/{tid}/syscall")) {
+            Ok(call) => format!(
+                "it is in system call {}",
+                call.split(' ').next().unwrap_or_default()
+            ),
+            Err(_) => "it has ended".to_owned(),
+        }
+    }
+
+    /// Resumes a captured guest on this node.
+    pub fn go_on_here(&mut self, pid: u32) {
+        self.mount.guests.lock().set_takes_copy(pid, false);
+        let Some(process) = self.processes.get_mut(&pid) else {
+            return;
+        };
+        if std::mem::take(&mut process.journey) == Journey::None {
+            return;
+        }
+        let threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
+        // The kernel checks for a syscall restart when a thread leaves a stop.
+        for tid in threads.map(|(tid, _)| *tid).collect::<Vec<_>>() {
+            self.interrupt(tid);
+        }
+        self.resume_parked(Some(pid));
+    }
+
+    /// Kills the local copy of a guest that has migrated away.
+    pub fn end_copy(&mut self, pid: u32) {
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.journey = Journey::Left;
+        }
+        self.mount.guests.lock().leave(pid);
+        if let Some(leader) = self.mount.guests.leader_of(pid)
+            && let Err(error) = afield_guests::sys::signals::kill(leader, libc::SIGKILL)
+        {
+            debug!("cleaning up after {pid}: {error}");
+        }
+    }
+
+    /// Parks an arriving guest that has just executed its skeleton program. Returns false for any other
+    /// guest.
+    pub(crate) fn has_come(&mut self, tid: i32, pid: u32) -> bool {
+        let comes = |process: &super::Process| process.journey == Journey::Coming;
+        if !self.processes.get(&pid).is_some_and(comes) {
+            return false;
+        }
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.journey = Journey::Making;
+        }
+        self.park(tid, Resume::Run(0));
+        self.handle.started(pid, Ok(()));
+        true
+    }
+
+    /// Starts restoring a guest's image into its skeleton process. `files` are descriptors of the files to
+    /// map, and `closed` the descriptors to mark close-on-exec.
+    pub fn begin_restore(
+        &mut self,
+        pid: u32,
+        image: Image,
+        (files, closed): (&[i32], &[u32]),
+    ) -> Result<Restore, String> {
+        let leader = self.mount.guests.leader_of(pid);
+        let leader = leader.ok_or("it was killed")?;
+        let id = ThreadId {
+            outer: leader,
+            inner: pid,
+        };
+        let begin = || {
+            let mut restore = Restore::begin(id, image, files).map_err(|refusal| refusal.to_string())?;
+            for &number in closed {
+                let arguments = [
+                    number.into(),
+                    libc::F_SETFD as u64,
+                    libc::FD_CLOEXEC as u64,
+                    0,
+                    0,
+                    0,
+                ];
+                let set = restore.call(libc::SYS_fcntl as u64, arguments);
+                set.map_err(|error| format!("FD_CLOEXEC: {error}"))?;
+            }
+            Ok(restore)
+        };
+        self.mount.guests.inject(pid, begin)
+    }
+
+    /// Finishes restoring an arriving guest by creating its threads, which stay stopped.
+    pub fn finish_restore(&mut self, pid: u32, mut restore: Restore) -> Result<(), String> {
+        let image = restore.image_mut();
+        let process = self.processes.get_mut(&pid).ok_or("it was killed")?;
+        process.priorities = self.priorities.impose(image);
+        let pending = image
+            .threads
+            .iter()
+            .flat_map(|thread| &thread.pending)
+            .chain(&image.pending);
+        for info in pending.filter_map(|signal| signal.0.first_chunk()) {
+            self.handle.expect_signal(pid, info);
+        }
+        self.restore_read_filter(pid, &mut restore)
+            .map_err(|error| format!("installing the filter for its signalfd: {error}"))?;
+        let threads = self.mount.guests.inject(pid, || restore.finish());
+        let threads = threads.map_err(|refusal| refusal.to_string())?;
+        for ThreadId { outer, .. } in threads {
+            if let Entry::Vacant(new) = self.threads.entry(outer) {
+                new.insert(Thread::new(pid));
+                self.mount.guests.lock().add_thread(pid, outer);
+            }
+            self.park(outer, Resume::Run(0));
+            if let Some(thread) = self.threads.get_mut(&outer) {
+                thread.calm = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts running a guest that has migrated to this node.
+    pub fn run_here(&mut self, pid: u32) {
+        let Some(process) = self.processes.get_mut(&pid) else {
+            return;
+        };
+        process.journey = Journey::None;
+        process.executed = true;
+        let early = std::mem::take(&mut process.early_signals);
+        if let Some(process) = self.mount.guests.lock().process_mut(pid) {
+            process.executed = true;
+        }
+        for info in early {
+            self.deliver(pid, &info);
+        }
+        let threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
+        for tid in threads.map(|(tid, _)| *tid).collect::<Vec<_>>() {
+            if let Err(error) = ptrace::interrupt(tid) {
+                debug!("interrupting {tid}: {error}");
+            }
+        }
+        self.resume_parked(Some(pid));
+    }
+}

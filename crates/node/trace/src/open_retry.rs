@@ -1,0 +1,126 @@
+//! Emulates `O_NOFOLLOW` on entries of a guest's `/proc` directory that are symlinks into the node's procfs
+//! (`fs::proc`) but are not symlinks natively.
+//!
+//! Such an `open` fails because of the link. The tracer repeats the call without `O_NOFOLLOW` and then
+//! restores the caller's registers. With `O_PATH`, the first call opens the link itself, so that descriptor
+//! is closed first.
+
+use afield_guests::sys::ptrace::{self, Registers};
+use tracing::debug;
+
+use super::{Resume, Tracer, Within};
+
+/// State of an `open` that is retried without `O_NOFOLLOW`.
+#[derive(Debug)]
+pub(crate) struct Opening {
+    /// The thread's registers at the end of the original call.
+    registers: Registers,
+    /// The `O_PATH` descriptor for the link, if the original call opened it.
+    link: Option<u64>,
+    /// Whether the injected call has passed its syscall-entry stop.
+    begun: bool,
+}
+
+/// The errors that `open` with `O_NOFOLLOW` returns for a symlink.
+const IS_LINK: [i64; 2] = [-(libc::ELOOP as i64), -(libc::ENOTDIR as i64)];
+
+/// Returns the register that holds the flags of `open` or `openat`.
+fn flags(registers: &mut Registers) -> Option<&mut u64> {
+    match registers.orig_rax as i64 {
+        libc::SYS_open => Some(&mut registers.rsi),
+        libc::SYS_openat => Some(&mut registers.rdx),
+        _ => None,
+    }
+}
+
+impl Tracer {
+    /// Schedules a retry of a finished `open` that failed on a symlink or opened the link itself.
+    pub(crate) fn note_opening(&mut self, tid: i32, registers: Registers) {
+        let link = (registers.rax as i64 >= 0).then_some(registers.rax);
+        if (link.is_some() || IS_LINK.contains(&(registers.rax as i64)))
+            && let Some(thread) = self.threads.get_mut(&tid)
+        {
+            thread.opening = Some(Box::new(Opening {
+                registers,
+                link,
+                begun: false,
+            }));
+        }
+    }
+
+    /// Injects the next call of an `open` retry: closing the link's descriptor, or the `open` itself.
+    pub(crate) fn open_again(&mut self, tid: i32, opening: Box<Opening>) {
+        let mut registers = opening.registers;
+        match opening.link {
+            Some(link) => {
+                registers.orig_rax = libc::SYS_close as u64;
+                registers.rdi = link;
+            }
+            None => {
+                if let Some(flags) = flags(&mut registers) {
+                    *flags &= !(libc::O_NOFOLLOW as u64);
+                }
+            }
+        }
+        if let Err(error) = ptrace::set_registers(tid, &ptrace::before_call(&registers)) {
+            debug!("registers of {tid}: {error}");
+            return self.go_on(tid, Resume::Run(0));
+        }
+        self.within_opening(tid, opening);
+    }
+
+    fn within_opening(&mut self, tid: i32, opening: Box<Opening>) {
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            thread.within = Some(Within::Opening(opening));
+        }
+        self.go_on(tid, Resume::ToCallEnd);
+    }
+
+    /// Handles the entry or exit stop of a call injected to retry an `open`.
+    pub(crate) fn opened(&mut self, tid: i32, mut opening: Box<Opening>) {
+        if !opening.begun {
+            opening.begun = true;
+            return self.within_opening(tid, opening);
+        }
+        if opening.link.take().is_some() {
+            opening.begun = false;
+            return self.open_again(tid, opening);
+        }
+        let restored = ptrace::registers(tid).and_then(|Registers { rax, .. }| {
+            let registers = match ptrace::is_made_again(rax as i64) || rax as i64 == -i64::from(libc::EINTR) {
+                true => ptrace::before_call(&opening.registers),
+                false => Registers {
+                    rax,
+                    ..opening.registers
+                },
+            };
+            ptrace::set_registers(tid, &registers)
+        });
+        if let Err(error) = restored {
+            debug!("registers of {tid}: {error}");
+        }
+        self.go_on(tid, Resume::Run(0));
+    }
+
+    /// Cancels an `open` retry because a signal arrived. The original call is restarted afterwards.
+    pub(crate) fn end_opening(&mut self, tid: i32) {
+        let Some(thread) = self.threads.get_mut(&tid) else {
+            return;
+        };
+        let mut opening = thread.opening.take();
+        if let Some(Within::Opening(_)) = thread.within
+            && let Some(Within::Opening(begun)) = thread.within.take()
+        {
+            opening = Some(begun);
+        }
+        let Some(opening) = opening else { return };
+        let registers = match opening.link {
+            // Return the link's descriptor; a restart would leak it.
+            Some(_) => opening.registers,
+            None => ptrace::before_call(&opening.registers),
+        };
+        if let Err(error) = ptrace::set_registers(tid, &registers) {
+            debug!("registers of {tid}: {error}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The tracer's part in pre-copy migration: starts dirty page tracking on the source, and turns the process
+//! prepared on the target into the guest.
+
+use afield_guests::sys::memory;
+use afield_guests::sys::sockets::PASSED_MAX;
+use afield_image::{Image, Restore, ThreadId, Tracking};
+use zerocopy::IntoBytes;
+
+use super::Tracer;
+
+/// The state other than memory that a pre-copy target process needs to become the guest.
+#[derive(Debug)]
+pub struct Renewal {
+    /// Descriptor number of the socket on which the guest's descriptors are queued.
+    pub channel: u32,
+    /// Number of queued descriptors, which are numbered from 0.
+    pub count: u32,
+    /// Descriptor numbers that only fill gaps and must be closed.
+    pub unused: Vec<u32>,
+    /// Descriptors to mark close-on-exec.
+    pub closed_on_execve: Vec<u32>,
+    /// File mode creation mask.
+    pub umask: u32,
+    /// Descriptors of the mapped files, in the image's order.
+    pub files: Vec<i32>,
+}
+
+impl Tracer {
+    /// Starts dirty page tracking for a guest that has just been captured and is still stopped.
+    pub fn track(&mut self, pid: u32, image: &Image) -> Result<Tracking, String> {
+        let leader = self.mount.guests.leader_of(pid).ok_or("it has ended")?;
+        let id = ThreadId {
+            outer: leader,
+            inner: pid,
+        };
+        let tracking = self.mount.guests.inject(pid, || Tracking::begin(id, image));
+        tracking.map_err(|error| error.to_string())
+    }
+
+    /// Updates a pre-copy target process to the guest's final state, except for page contents and threads.
+    pub fn renew(
+        &mut self,
+        pid: u32,
+        mut restore: Restore,
+        image: Image,
+        renewal: &Renewal,
+    ) -> Result<Restore, String> {
+        let leader = self.mount.guests.leader_of(pid).ok_or("it was killed")?;
+        let renew = || {
+            receive(&mut restore, leader, renewal)?;
+            let close = |&number: &u32| (libc::SYS_close, [number.into(), 0, 0, 0, 0, 0]);
+            let unused = renewal.unused.iter().chain([&renewal.channel]).map(close);
+            let flag = |&number: &u32| {
+                let (command, flag) = (libc::F_SETFD as u64, libc::FD_CLOEXEC as u64);
+                (libc::SYS_fcntl, [number.into(), command, flag, 0, 0, 0])
+            };
+            let flags = renewal.closed_on_execve.iter().map(flag);
+            let mask = (libc::SYS_umask, [renewal.umask.into(), 0, 0, 0, 0, 0]);
+            for (call, arguments) in unused.chain(flags).chain([mask]) {
+                match restore.call(call as u64, arguments) {
+                    Ok(0..) => {}
+                    Ok(errno) => return Err(format!("call {call} for its descriptors: errno {}", -errno)),
+                    Err(error) => return Err(error.to_string()),
+                }
+            }
+            let renewed = restore.renew(image, &renewal.files);
+            renewed.map_err(|error| error.to_string())?;
+            Ok(restore)
+        };
+        self.mount.guests.inject(pid, renew)
+    }
+}
+
+/// Makes the target process receive its descriptors. The kernel assigns the lowest free numbers, which are
+/// the intended ones.
+fn receive(restore: &mut Restore, leader: i32, renewal: &Renewal) -> Result<(), String> {
+    /// Scratch offsets of the `struct iovec`, the data byte and the control buffer, which follow the `struct
+    /// msghdr`.
+    const PLACES: [u64; 3] = [56, 72, 80];
+    let failed = |error: std::io::Error| format!("its descriptors: {error}");
+    let place = restore.scratch();
+    let [vector, byte, control] = PLACES.map(|bytes| place + bytes);
+    let mut first = 0;
+    while first < renewal.count {
+        let end = renewal.count.min(first + PASSED_MAX as u32);
+        // The expected `struct cmsghdr` and descriptor numbers.
+        let kind = [libc::SOL_SOCKET as u32, libc::SCM_RIGHTS as u32];
+        let numbers: Vec<u32> = kind.into_iter().chain(first..end).collect();
+        let length = (size_of::<u64>() + size_of_val(numbers.as_slice())) as u64;
+        let expected = [length.as_bytes(), numbers.as_bytes()].concat();
+        let room = length.next_multiple_of(8);
+        let message = [0, 0, vector, 1, control, room, 0, byte, 1, 0u64];
+        memory::write(leader, place, message.as_bytes()).map_err(failed)?;
+        let arguments = [renewal.channel.into(), place, libc::MSG_DONTWAIT as u64, 0, 0, 0];
+        let received = restore.call(libc::SYS_recvmsg as u64, arguments);
+        let received = received.map_err(|error| error.to_string())?;
+        let mut got = vec![0; expected.len()];
+        memory::read(leader, control, &mut got).map_err(failed)?;
+        if received != 1 || got != expected {
+            return Err(format!(
+                "its descriptors from {first} onward did not arrive ({received})"
+            ));
+        }
+        first = end;
+    }
+    Ok(())
+}
