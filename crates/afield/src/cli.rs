@@ -525,24 +525,24 @@ Usage: afield [OPTIONS] <COMMAND>
 
 Commands:
   run       Run a command with its computing on a node
-  ps        List processes that are afield
+  ps        List processes on nodes
   move      Move a running process to a node, or home
   explain   Show why a process waits for home, or a program goes to a node
   lock      Run a command while it holds a lock
-  locks     List locks, their holders and who waits
+  locks     List locks, their holders and waiters
   mail      Send and receive messages
   name      Register and find services
-  log       Show what has happened, causes first
+  log       Show the event log in causal order
   top       Watch nodes and the processes on them
   nodes     List nodes with their load
-  queue     List or change jobs that wait for room
+  queue     List or change queued jobs
   node      Lend this machine's CPUs: the node daemon
   agent     The home daemon (started on demand)
   key       Show this machine's key
   trust     List or change which nodes and homes are trusted
   doctor    Check what afield needs of this machine
   syscalls  List system calls and where each is executed
-  bench     Measure what computing afield costs here
+  bench     Benchmark afield's overhead
   config    Show the configuration
   setup     Install shell completions, manual pages, and a systemd unit for a node
   version   Show the version

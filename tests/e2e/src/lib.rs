@@ -4,9 +4,9 @@
 //! `tests/*.rs` define the cases as data, one module per family. A case becomes one test per [`Mode`]:
 //!
 //! ```text
-//! cargo test --release -p afield-e2e -- shell::                     # a family
-//! cargo test --release -p afield-e2e -- shell::pipeline::           # one case
-//! cargo test --release -p afield-e2e -- --include-ignored           # the long run: all modes, and many more rounds
+//! cargo test -p afield-e2e -- shell::                     # a family
+//! cargo test -p afield-e2e -- shell::pipeline::           # one case
+//! cargo test -p afield-e2e -- --include-ignored           # the long run: all modes, and many more rounds
 //! ```
 //!
 //! Without `--include-ignored`, cases run on a node over TCP, and loops have few iterations ([`rounds`]).

@@ -19,8 +19,8 @@ fn build() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     // This test is TARGET/TRIPLE/PROFILE/deps/NAME.
     let test = std::env::current_exe().expect("a test knows its own path");
-    let triple = test.ancestors().nth(3).expect("cargo's layout");
-    let target = triple.parent().expect("cargo's layout");
+    let profile = test.ancestors().nth(2).expect("cargo's layout");
+    let target = profile.ancestors().nth(2).expect("cargo's layout");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     // Remove the variables that describe this test's package. Build scripts that read them would rerun and
@@ -36,7 +36,6 @@ fn build() -> PathBuf {
         .args([
             "build",
             "--quiet",
-            "--release",
             "--package",
             "afield",
             "--bin",
@@ -44,10 +43,11 @@ fn build() -> PathBuf {
             "--target-dir",
         ])
         .arg(target)
+        .args(profile.ends_with("release").then_some("--release"))
         .status()
         .expect("cargo runs");
     assert!(status.success(), "cargo could not build afield");
-    triple.join("release/afield")
+    profile.join("afield")
 }
 
 /// Links or copies `file` into `folder` without opening it for writing in this process. A concurrent fork
